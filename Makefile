@@ -4,11 +4,11 @@
 PYTHON ?= python3
 BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
-COMPILE := $(BIN)/python src/manyhands/operators/native/build.py
+COMPILE := $(BIN)/python src/manyhands/engine/operators/native/build.py
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 SOURCES := src tests benchmarks docs examples validation hatch_build.py
 # Add a C++ file when you write or rewrite it.
-FORMATTED_CPP := $(addprefix src/manyhands/operators/native/,kernels/attention.cpp kernels/bags.cpp kernels/random.cpp \
+FORMATTED_CPP := $(addprefix src/manyhands/engine/operators/native/,kernels/attention.cpp kernels/bags.cpp kernels/random.cpp \
 	$(addprefix matmul/,instructions.cpp matrix_unit.cpp matrix_unit.h packed.cpp product.cpp product.h staged.h stored.h \
 	zero_rows.h) runtime/program.cpp runtime/team.h simd/half.h)
 
@@ -32,12 +32,12 @@ LOWEST := .venv-lowest-$(TORCH)
 
 NEWEST := .venv-newest
 # What depends on torch's internals: its private names, the engines, users' loops, and the updates that replace its own.
-ENGINE_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_lookup.py tests/internal/test_greenlets.py tests/engines
-NEWEST_TESTS := $(ENGINE_TESTS) $(wildcard tests/cli/test_accelerate*.py) tests/user_loop tests/optim tests/replica
+ENGINE_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_lookup.py tests/internal/test_greenlets.py tests/engine
+NEWEST_TESTS := $(ENGINE_TESTS) $(wildcard tests/cli/test_accelerate*.py) tests/scripts/user_loop tests/tasks/optim tests/parallel/replica
 # Slow tests of the same: run, check and advise patch torch only in the processes that they start.
 NEWEST_SLOW_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_names.py \
 	tests/test_readme.py::test_the_script_learns_on_two_workers \
-	$(addprefix tests/user_loop/,test_check.py test_advise.py test_dry_run.py test_native_operators.py)
+	$(addprefix tests/scripts/user_loop/,test_check.py test_advise.py test_dry_run.py test_native_operators.py)
 
 # Its own small environment: building wheels needs no torch.
 TOOLS := .venv-tools
@@ -94,14 +94,14 @@ test-all: .venv/.e2e .venv/.spark .venv/.triton lint native test-lowest test-new
 
 # Other tests make idle threads sleep. These spin, as on a user's machine, so one test runs at a time.
 test-spinning: .venv/.stamp native ## the engines' quick tests with OpenMP's default waiting
-	MANYHANDS_TEST_SPINNING=1 $(BIN)/pytest -m "not slow" tests/engines
+	MANYHANDS_TEST_SPINNING=1 $(BIN)/pytest -m "not slow" tests/engine
 
 # Old libraries use what their own dependencies have deprecated since, and the old wandb leaves a socket open.
 test-lowest: $(LOWEST)/.stamp ## some tests with the oldest dependencies allowed; the oldest torch and the engines, too: TORCH=lowest
 	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning -W ignore::ResourceWarning \
 		$$($(PYTHON) tests/systems/lowest.py tests)
 ifeq ($(TORCH),lowest)
-	$(LOWEST)/bin/python src/manyhands/operators/native/build.py
+	$(LOWEST)/bin/python src/manyhands/engine/operators/native/build.py
 	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning -m "not slow" $(SIDE_BY_SIDE) $(ENGINE_TESTS) $(ARGS)
 endif
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import manyhands
 from manyhands._internal.grammar import format_value
 from manyhands.cli import options
-from manyhands.diagnostics import listing
+from manyhands.cli.diagnostics import listing
 
 ROOT = Path(__file__).parents[1]
 STAGING_DIR = ROOT / "build" / "docs"
@@ -59,7 +59,7 @@ def format_api_reference() -> str:
         "Only the names on this page and those of `manyhands.integrations` are stable. Other modules may change.",
     ]
     for module in (manyhands, *filter(inspect.ismodule, exports)):
-        parts.append(f"## {module.__name__}")
+        parts.append("## manyhands" if module is manyhands else f"## manyhands.{module.__name__.rpartition('.')[2]}")
         for name in module.__all__:
             value = getattr(module, name)
             if not (inspect.ismodule(value) or name.startswith("_")):

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import manyhands as mh
 from manyhands import api
-from manyhands.reports.formatting import format_bytes
-from manyhands.reports.plan_picture import render_plan_svg
+from manyhands._internal.reports.formatting import format_bytes
+from manyhands.cli.plan_picture import render_plan_svg
 
 HERE = Path(__file__).parent
 PAGE, PICTURES = HERE / "partitions.md", HERE / "partitions"

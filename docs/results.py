@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from manyhands.reports import svg
+from manyhands._internal.reports import svg
 
 HERE = Path(__file__).resolve().parent
 PAGE, PICTURE, RESULTS = HERE / "results.md", HERE / "results.svg", HERE.parent / "benchmarks" / "results"

@@ -19,9 +19,7 @@ from typing import NamedTuple
 
 from matplotlib.axes import Axes
 
-from manyhands.interfaces import Measurement, PlanContext, Strategy
-from manyhands.plan import parse_strategy
-from manyhands.reports.svg import (
+from manyhands._internal.reports.svg import (
     BACKGROUND_COLOR,
     GRAY,
     GRID_COLOR,
@@ -32,8 +30,10 @@ from manyhands.reports.svg import (
     render_svg,
     use_report_style,
 )
-from manyhands.strategies.ssp import StaleSynchronous
-from manyhands.studies.store import Row, read_rows
+from manyhands.parallel.interfaces import Measurement, PlanContext, Strategy
+from manyhands.parallel.strategies.ssp import StaleSynchronous
+from manyhands.research.studies.store import Row, read_rows
+from manyhands.training.plan import parse_strategy
 
 HERE = Path(__file__).parent
 PAGE, PICTURE = HERE / "strategies.md", HERE / "strategies.svg"

@@ -17,7 +17,7 @@ DEVICES = "tests/devices/"
 #: Files that use the cached MPI ranks although their test ids do not contain "mpi".
 MPI_FILES = (
     *("tests/communication/test_mpi.py", "tests/communication/test_windows.py"),
-    "tests/strategies/test_window_store.py",
+    "tests/parallel/strategies/test_window_store.py",
 )
 #: A slow test counts as so many quick ones, which take about 0.05 s each.
 SLOW_WEIGHT = 100

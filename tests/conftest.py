@@ -25,9 +25,13 @@ os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 #: What many workers of tests import: torch's compiler takes 2 s (for any optimizer of torch's), the rest 0.6 s.
 WORKERS_IMPORT = (
     *("pytest", "hypothesis", "torch._dynamo", "torch.utils.tensorboard"),
-    *("manyhands.testing", "manyhands.api", "manyhands.user_loop.join"),
+    *("manyhands.testing", "manyhands.api", "manyhands.scripts.user_loop.join"),
     "manyhands.communication.transports.gloo.communicator",
-    *("manyhands.engines.native", "manyhands.parallelism.tensor.cut", "manyhands.parallelism.pipeline.replica"),
+    *(
+        "manyhands.engine.native",
+        "manyhands.parallel.partitions.tensor.cut",
+        "manyhands.parallel.partitions.pipeline.replica",
+    ),
 )
 
 # A shell starts background jobs with Ctrl-C ignored, and what a test starts would inherit that.
@@ -97,9 +101,9 @@ def preload_test_imports():
     worker would otherwise search, and thereby copy, these modules.
     """
     from manyhands.communication.compression import compressors
+    from manyhands.engine.operators import drop_ins
     from manyhands.launch.groups import fork_server
-    from manyhands.operators import drop_ins
-    from manyhands.strategies import strategies
+    from manyhands.parallel.strategies import strategies
 
     registered = [table[name].partition(":")[0] for table in (drop_ins, strategies, compressors) for name in table]
     fork_server.first_modules += [*WORKERS_IMPORT, *registered]
@@ -108,8 +112,8 @@ def preload_test_imports():
 @pytest.fixture(scope="session", autouse=True)
 def verify_programs():
     """Verify each native program of this process after each pass, and each table."""
-    from manyhands.engines.tape.ir import verifier
-    from manyhands.operators.bindings import table_verifier, walker
+    from manyhands.engine.operators.bindings import table_verifier, walker
+    from manyhands.engine.tape.ir import verifier
 
     verifier.is_enabled = True
     walker.table_listeners.append(table_verifier.verify)
@@ -118,7 +122,7 @@ def verify_programs():
 @pytest.fixture
 def undrawn(monkeypatch):
     """Replace charts by empty SVG, for tests that only inspect a study's rows: each drawing takes 0.2 s."""
-    from manyhands.reports import html
+    from manyhands._internal.reports import html
 
     monkeypatch.setattr(html, "render_chart_svg", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')
 
@@ -147,7 +151,7 @@ def pytest_collection():
 @pytest.hookimpl(wrapper=True)  # around the selection by -m
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
     """Mark cases wide or slow, skip GPU tests if there is no GPU and, under xdist, put the long files first."""
-    from manyhands.diagnostics.listing import REGISTRIES_BY_KIND
+    from manyhands.cli.diagnostics.listing import REGISTRIES_BY_KIND
 
     matrices.mark_redundant_cases(items)
     matrices.mark_wide_cases(items, {name for registry in REGISTRIES_BY_KIND.values() for name in registry})
@@ -166,7 +170,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 @pytest.fixture
 def without_half_unit(monkeypatch):
     """Let the engine take half precision on any processor."""
-    monkeypatch.setattr("manyhands.operators.half_precision.has_unit", lambda _: False)
+    monkeypatch.setattr("manyhands.engine.operators.half_precision.has_unit", lambda _: False)
 
 
 @pytest.fixture
@@ -179,4 +183,4 @@ def without_progress_thread(monkeypatch):
 @pytest.fixture
 def with_half_unit(monkeypatch):
     """Let the engine leave half precision to torch on any processor."""
-    monkeypatch.setattr("manyhands.operators.half_precision.has_unit", lambda _: True)
+    monkeypatch.setattr("manyhands.engine.operators.half_precision.has_unit", lambda _: True)

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 import manyhands as mh
-from tests.engines.tape.databases import without_budget
+from tests.engine.tape.databases import without_budget
 
 PACKAGE = str(Path(mh.__file__).parent)
 #: An interrupted compilation is discarded as a whole.

@@ -13,7 +13,7 @@ STRATEGY = '''
 from dataclasses import dataclass
 
 from manyhands._internal.registry import Reference
-from manyhands.interfaces import Strategy, Traffic, Worker
+from manyhands.parallel.interfaces import Strategy, Traffic, Worker
 
 
 @dataclass(frozen=True)

@@ -33,7 +33,7 @@ from manyhands.cli import options
 ROOT = Path(__file__).parents[1]
 MAIN = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md")]
 PAGES = [*MAIN, *sorted((ROOT / "docs").glob("*.md"))]
-#: It needs files and models, which tests/trained/test_manual.py provides. test_readme.py runs the tutorial.
+#: It needs files and models, which tests/api/trained/test_manual.py provides. test_readme.py runs the tutorial.
 FILES_PAGE = ROOT / "docs" / "files.md"
 SELF_CONTAINED_PAGES = [page for page in PAGES if page.name not in (FILES_PAGE.name, "tutorial.md")]
 
@@ -238,9 +238,11 @@ def test_the_staged_site_has_every_page_link_and_option(tmp_path):
 
 def test_the_design_lists_the_layers_that_are_enforced():
     config = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    diagram, *_ = blocks(ROOT / "docs" / "design.md")
-    layers = [line.partition("  ")[0] for line in diagram.text.splitlines()]
-    assert [layers] == [x["layers"] for x in config["tool"]["importlinter"]["contracts"] if x["id"] == "layers"]
+    table = (ROOT / "docs" / "design.md").read_text(encoding="utf-8").partition("## Layers")[2].partition("\n## ")[0]
+    shown = [set(re.findall(r"\w+", cell)) for cell in re.findall(r"(?m)^\| (`.*?) \|", table)]
+    (layers,) = [x["layers"] for x in config["tool"]["importlinter"]["contracts"] if x["id"] == "layers"]
+    packages = {path.parent.name for path in (ROOT / "src" / "manyhands").glob("*/__init__.py")}
+    assert shown == [names for layer in layers if (names := set(layer.split(" | ")) & packages)]
 
 
 # -- slow: run it all --------------------------------------------------------------------------------------------------

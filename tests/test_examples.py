@@ -194,7 +194,7 @@ print(json.dumps([last, sent_B, len(axes.lines)]))
 def test_the_fine_tuned_model_improves_and_loads(run, folder):
     import transformers
 
-    from tests.models.tiny_gpt2 import save_tiny_gpt2
+    from tests.tasks.models.tiny_gpt2 import save_tiny_gpt2
 
     save_tiny_gpt2(folder / "tiny")
     output = run(f"{COMMANDS['finetune.py']} --model tiny --lr 0.01")

@@ -20,15 +20,15 @@ from manyhands.cli import main, options
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.hosts.job import build_job
+from manyhands.engine.operators.bindings import kernels, library
 from manyhands.launch.hosts.checks import spread_workers
-from manyhands.launch.machine_facts import collect_machine_environment
-from manyhands.operators.bindings import kernels, library
-from manyhands.prediction.search.findings import SearchState
-from manyhands.studies import presets
-from manyhands.studies.grid import FactorGrid, Study
-from manyhands.studies.runner.resolved_cells import resolve_cell
-from manyhands.user_loop.plan import resolve_loop_plan
-from manyhands.user_loop.run.named_workers import add_named_workers
+from manyhands.planning.prediction.search.findings import SearchState
+from manyhands.research.studies import presets
+from manyhands.research.studies.grid import FactorGrid, Study
+from manyhands.research.studies.runner.resolved_cells import resolve_cell
+from manyhands.scripts.user_loop.plan import resolve_loop_plan
+from manyhands.scripts.user_loop.run.named_workers import add_named_workers
+from manyhands.training.machine_facts import collect_machine_environment
 from tests.machines import CORES, GB, MACHINES, on_each_machine, use_machine
 from tests.test_ci import list_readme_commands
 from tests.test_documentation import FILES_PAGE, blocks, commands
@@ -262,7 +262,7 @@ def test_a_script_with_batch_statistics_learns_the_same_unless_it_is_warned(capf
 def test_the_manuals_commands_learn_the_same_on_each_machine(data, tmp_path, monkeypatch, capfd):
     pytest.importorskip("peft")
     pytest.importorskip("timm")
-    from tests.trained import files
+    from tests.api.trained import files
 
     monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
     chats = [[{"role": "user", "content": x["prompt"]}, {"role": "assistant", "content": "w20"}] for x in files.PAIRS]

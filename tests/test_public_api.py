@@ -9,7 +9,7 @@ import pytest
 
 import manyhands as mh
 from manyhands.communication.compression import compressors
-from manyhands.parallelism import cut_strategies
+from manyhands.parallel.partitions import cut_strategies
 from manyhands.strategies import strategies
 
 MODULES = [mh, *filter(inspect.ismodule, (getattr(mh, name) for name in mh.__all__))]

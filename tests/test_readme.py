@@ -17,9 +17,9 @@ from pydoc_data.topics import topics
 import pytest
 
 from tests.ci import E2E_TIMEOUT_S
-from tests.data import mnist_files
-from tests.hosts.fake_ssh import write_files
-from tests.hosts.network import Network
+from tests.launch.hosts.fake_ssh import write_files
+from tests.launch.hosts.network import Network
+from tests.tasks.data import mnist_files
 from tests.test_documentation import ROOT, blocks
 from tests.waiting import UNREACHABLE_TIMEOUT_S
 
@@ -137,7 +137,7 @@ def test_the_search_chooses_a_plan(run):
 @pytest.mark.e2e("manyhands train --model hf:distilbert/distilgpt2 --data notes.txt --mesh pipeline=2")
 def test_a_published_model_learns_in_a_pipeline(run, commands, tmp_path):
     """A small GPT-2 in a folder of that name replaces the download."""
-    from tests.models.tiny_gpt2 import ALPHABET, save_tiny_gpt2
+    from tests.tasks.models.tiny_gpt2 import ALPHABET, save_tiny_gpt2
 
     save_tiny_gpt2(tmp_path / "distilbert/distilgpt2")
     summary = json.loads(run(*commands, "--steps", "20", "--optimizer=adamw(lr=0.01)", "--json"))

@@ -12,14 +12,15 @@ from rich.console import Console
 from torch import nn
 
 import manyhands as mh
-from manyhands import cli, data, models
+from manyhands import cli
 from manyhands._internal import files, limits
 from manyhands._internal.grammar import parse_call
+from manyhands._internal.reports.table import Table
 from manyhands.api.tasks import user_objects
-from manyhands.cluster import load
-from manyhands.cluster.file import dumps
 from manyhands.errors import BadInput, escape_controls
-from manyhands.reports.table import Table
+from manyhands.planning.cluster import load
+from manyhands.planning.cluster.file import dumps
+from manyhands.tasks import data, models
 
 HUGE = 10**12
 DIGITS = mh.Task(data="digits")

@@ -13,10 +13,10 @@ import pytest
 
 from manyhands.communication import transports
 from manyhands.communication.compression import compressors
-from manyhands.data import datasets
-from manyhands.models import models
-from manyhands.strategies import strategies
-from manyhands.strategies.robust import aggregations
+from manyhands.parallel.strategies import strategies
+from manyhands.parallel.strategies.robust import aggregations
+from manyhands.tasks.data import datasets
+from manyhands.tasks.models import models
 
 SOURCE = Path(__file__).parent.parent / "src"
 FILES = sorted(SOURCE.rglob("*.py"))
@@ -235,10 +235,10 @@ def test_installing_by_name_is_recognized(text, is_by_name):
 
 #: Registered modules that other packages may import directly, each with its reason.
 CORE = {
-    "manyhands.strategies.synchronous",  # the default, and the baseline for others
+    "manyhands.parallel.strategies.synchronous",  # the default, and the baseline for others
     "manyhands.communication.compression.flexpoint",  # a number format, too
-    "manyhands.data.built_in.mnist",  # `doctor` looks for its files
-    "manyhands.models.architectures.cnn",  # its layout of images is a module that tensor parallelism handles
+    "manyhands.tasks.data.built_in.mnist",  # `doctor` looks for its files
+    "manyhands.tasks.models.architectures.cnn",  # its layout of images is a module that tensor parallelism handles
 }
 
 

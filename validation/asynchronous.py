@@ -32,12 +32,12 @@ import numpy as np
 
 import manyhands as mh
 from manyhands import api
-from manyhands.cluster import load
 from manyhands.launch.worker_group import start_worker_group
-from manyhands.literature.formulas import oyama
-from manyhands.prediction import calibration, step_time
-from manyhands.prediction.context import PredictionContext
-from manyhands.simulation.spans import VirtualTrace
+from manyhands.planning.cluster import load
+from manyhands.planning.prediction import calibration, step_time
+from manyhands.planning.prediction.context import PredictionContext
+from manyhands.planning.simulation.spans import VirtualTrace
+from manyhands.research.literature.formulas import oyama
 from validation import interleaved, page, scores
 
 #: An update gathers what arrives within this many of a worker's cycles.

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import manyhands as mh
-from manyhands.prediction.search.ranking import Ranking
+from manyhands.planning.prediction.search.ranking import Ranking
 from validation import page, scores
 
 TASK = mh.Task(model="perceptron(hidden=50)", data="digits", batch_size=256)

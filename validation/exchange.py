@@ -2,7 +2,8 @@
 
 Each scheme has two costs in seconds per byte, for pulling parameters before use and for pushing gradients, and a
 fixed time after the step. The timeline over the layers is wait-free back-propagation
-(`manyhands.literature.formulas.wait_free`); links are those of the cluster file, all devices of a node sending at once.
+(`manyhands.research.literature.formulas.wait_free`); links are those of the cluster file, all devices of a node sending
+at once.
 
 TensorFlow's ``tf_cnn_benchmarks`` of May 2017 ("High-Performance Models" guide):
 
@@ -23,8 +24,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from manyhands.cluster import Cluster
-from manyhands.literature.formulas.thakur import HopCost, ring_all_reduce_s
+from manyhands.planning.cluster import Cluster
+from manyhands.research.literature.formulas.thakur import HopCost, ring_all_reduce_s
 
 
 @dataclass(frozen=True)

@@ -20,30 +20,30 @@ import torch
 from numpy.typing import NDArray
 
 from manyhands._internal.host import cpus
-from manyhands.cluster import Cluster
-from manyhands.cluster.measured import OperationCurve
 from manyhands.communication.transports.common.events import CommOperation
-from manyhands.interfaces import Batch
 from manyhands.launch.worker_group import WorkerGroup
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.plan import ResolvedPlan
-from manyhands.prediction import calibration
-from manyhands.prediction.calibration.collectives import CurveMeter
-from manyhands.prediction.calibration.retries import BlockAttempt
-from manyhands.prediction.operator_tables.host_slowdown import SlowdownMeter, get_baselines
-from manyhands.prediction.profiles import server_timing
-from manyhands.prediction.profiles.cache import decode_operation
-from manyhands.prediction.profiles.exchange_timing import select_patterns_and_sizes
-from manyhands.prediction.profiles.measure import max_over_ranks, run_measurement
-from manyhands.prediction.profiles.measured_step import ProfiledSteps, join_records, prepare_step_timer
-from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.profiles.sources import measure_fetch_s
-from manyhands.simulation.sized.folded import AsymmetricRanksError
-from manyhands.strategies.synchronous import Synchronous
-from manyhands.task import Task, from_table
+from manyhands.parallel.interfaces import Batch
+from manyhands.parallel.strategies.synchronous import Synchronous
+from manyhands.planning.cluster import Cluster
+from manyhands.planning.cluster.measured import OperationCurve
+from manyhands.planning.prediction import calibration
+from manyhands.planning.prediction.calibration.collectives import CurveMeter
+from manyhands.planning.prediction.calibration.retries import BlockAttempt
+from manyhands.planning.prediction.operator_tables.host_slowdown import SlowdownMeter, get_baselines
+from manyhands.planning.prediction.profiles import server_timing
+from manyhands.planning.prediction.profiles.cache import decode_operation
+from manyhands.planning.prediction.profiles.exchange_timing import select_patterns_and_sizes
+from manyhands.planning.prediction.profiles.measure import max_over_ranks, run_measurement
+from manyhands.planning.prediction.profiles.measured_step import ProfiledSteps, join_records, prepare_step_timer
+from manyhands.planning.prediction.profiles.profile import StepProfile
+from manyhands.planning.prediction.profiles.sources import measure_fetch_s
+from manyhands.planning.simulation.sized.folded import AsymmetricRanksError
 from manyhands.training.loop import advance_schedule
+from manyhands.training.plan import ResolvedPlan
 from manyhands.training.run import RunOptions, RunState
 from manyhands.training.setup import prepare_run
+from manyhands.training.task import Task, from_table
 
 ROUND_S = 0.12
 ROUNDS = 8

@@ -19,9 +19,9 @@ from pathlib import Path
 
 import manyhands as mh
 from manyhands.api.plans.resolve_plan import PlanResolver
-from manyhands.cluster import load
-from manyhands.prediction.context import PredictionContext
-from manyhands.prediction.step_time import predict_step
+from manyhands.planning.cluster import load
+from manyhands.planning.prediction.context import PredictionContext
+from manyhands.planning.prediction.step_time import predict_step
 from validation import page, scores, tables
 from validation.published import HEAD, TRANSFORMERS
 

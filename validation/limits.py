@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import replace
 from enum import IntEnum
 
-from manyhands.cluster import Device
+from manyhands.planning.cluster import Device
 
 
 class Limit(IntEnum):

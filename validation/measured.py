@@ -43,13 +43,13 @@ import numpy as np
 import manyhands as mh
 from manyhands import api
 from manyhands._internal.host import cpus
-from manyhands.cluster import Cluster
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.worker_group import start_worker_group
-from manyhands.prediction import calibration, step_time
-from manyhands.prediction.context import PredictionContext
-from manyhands.prediction.profiles.profile import StepProfile
-from manyhands.prediction.profiles.sources import correct_for_host_speed, get_step_profile
+from manyhands.planning.cluster import Cluster
+from manyhands.planning.prediction import calibration, step_time
+from manyhands.planning.prediction.context import PredictionContext
+from manyhands.planning.prediction.profiles.profile import StepProfile
+from manyhands.planning.prediction.profiles.sources import correct_for_host_speed, get_step_profile
 from manyhands.training.partitioning import fit_partitioning
 from validation import interleaved, page, scores
 

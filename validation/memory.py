@@ -23,8 +23,8 @@ from typing import Any
 import manyhands as mh
 from manyhands import api
 from manyhands.api.plans.resolve_plan import PlanResolver
-from manyhands.prediction.memory.footprint import predict_memory
-from manyhands.prediction.memory.parts import PlanMemory
+from manyhands.planning.prediction.memory.footprint import predict_memory
+from manyhands.planning.prediction.memory.parts import PlanMemory
 from validation import page
 from validation.scores import Score
 

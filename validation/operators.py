@@ -25,15 +25,15 @@ from typing import Any
 
 import torch
 
-from manyhands.models import losses
-from manyhands.optim import optimizers
-from manyhands.prediction.analytic.operations import StepTrace, trace_step
-from manyhands.prediction.operator_tables import estimate_step
-from manyhands.prediction.operator_tables.collection import NetworkMeasurement, build_table, measure_networks
-from manyhands.prediction.operator_tables.networks import NETWORKS, BenchmarkNetwork, BenchmarkWorkload
+from manyhands.planning.prediction.analytic.operations import StepTrace, trace_step
+from manyhands.planning.prediction.operator_tables import estimate_step
+from manyhands.planning.prediction.operator_tables.collection import NetworkMeasurement, build_table, measure_networks
+from manyhands.planning.prediction.operator_tables.networks import NETWORKS, BenchmarkNetwork, BenchmarkWorkload
+from manyhands.tasks.models import losses
+from manyhands.tasks.optim import optimizers
 from validation import scores
 
-_OURS = "manyhands.prediction.operator_tables.networks"
+_OURS = "manyhands.planning.prediction.operator_tables.networks"
 
 #: What people train, and sizes that no other network here has.
 UNSEEN_NETWORKS: tuple[BenchmarkNetwork, ...] = (

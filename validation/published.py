@@ -34,10 +34,10 @@ from pathlib import Path
 
 from torch.nn import functional as F
 
-from manyhands.cluster import Cluster, load
-from manyhands.literature.formulas import megatron, paleo, pipeline, thakur, wait_free
-from manyhands.prediction.analytic import data_sheet, operations, roofline
-from manyhands.prediction.analytic.operations import StepTrace
+from manyhands.planning.cluster import Cluster, load
+from manyhands.planning.prediction.analytic import data_sheet, operations, roofline
+from manyhands.planning.prediction.analytic.operations import StepTrace
+from manyhands.research.literature.formulas import megatron, paleo, pipeline, thakur, wait_free
 from validation import exchange, limits, networks, page, scores, tables
 from validation.limits import Limit
 from validation.tables import Row

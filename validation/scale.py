@@ -25,14 +25,14 @@ from pathlib import Path
 import torch
 
 import manyhands as mh
-from manyhands.cluster import Cluster, Quantity, load
-from manyhands.plan import parse_strategy
-from manyhands.simulation.costs.compute import ComputeCost
-from manyhands.simulation.faults.stragglers import Delays, parse_stragglers
-from manyhands.simulation.replica import FlatBufferSpec
-from manyhands.simulation.sized import large
-from manyhands.simulation.sized import run as sizes
-from manyhands.strategies import strategies
+from manyhands.parallel.strategies import strategies
+from manyhands.planning.cluster import Cluster, Quantity, load
+from manyhands.planning.simulation.costs.compute import ComputeCost
+from manyhands.planning.simulation.faults.stragglers import Delays, parse_stragglers
+from manyhands.planning.simulation.replica import FlatBufferSpec
+from manyhands.planning.simulation.sized import large
+from manyhands.planning.simulation.sized import run as sizes
+from manyhands.training.plan import parse_strategy
 from validation import networks, page, tables
 
 Figures = dict[str, tuple[str, bool]]

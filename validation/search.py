@@ -27,7 +27,7 @@ import manyhands as mh
 from manyhands._internal.host import cpus
 from manyhands.api import resolve_for_machine
 from manyhands.errors import BadInput
-from manyhands.plan import ResolvedPlan
+from manyhands.training.plan import ResolvedPlan
 from validation import page, unseen
 from validation.scores import table
 from validation.trials import CLAIMS, apply_machine_load, build_task

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 import manyhands as mh
-from manyhands.interfaces import Measurement
+from manyhands.parallel.interfaces import Measurement
 from validation import page, unseen
 from validation.scores import Score, table
 

@@ -35,8 +35,8 @@ READERS = {
     "manyhands, with encoding": "load(path)",
 }
 READING_SCRIPT = """
-import sys, time, pandas as pd, manyhands.data.user_files.tables
-from manyhands.data import load
+import sys, time, pandas as pd, manyhands.tasks.data.user_files.tables
+from manyhands.tasks.data import load
 def get_peak_kB(): return int(open("/proc/self/status").read().partition("VmHWM:")[2].split()[0])
 path, before_kB, start = sys.argv[1], get_peak_kB(), time.perf_counter()
 {}

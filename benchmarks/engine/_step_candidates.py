@@ -31,7 +31,7 @@ from benchmarks.models.families import FAMILIES, Batch, Family, classification_l
 from manyhands._internal.host.process_memory import get_peak_B
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.user_loop.join import script_context
+from manyhands.scripts.user_loop.join import script_context
 
 WORKERS = 2
 DISTINCT_BATCHES = 32

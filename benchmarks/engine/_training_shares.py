@@ -33,13 +33,13 @@ SCRIPT = "the script and torch"
 def classify(frame: FrameType) -> str:
     """Return to whom the time of a frame belongs. A signal arrives when the C function that it has called returns."""
     paths = [(f.f_code.co_filename, f.f_code.co_name) for f, _ in traceback.walk_stack(frame)]
-    ours = [(PurePath(path).stem, name) for path, name in paths if "/manyhands/engines/" in path]
+    ours = [(PurePath(path).stem, name) for path, name in paths if "/manyhands/engine/" in path]
     if not PREPARING.isdisjoint(ours):
         return "recording and checking"
     passes_call_on = dis.opname[frame.f_code.co_code[frame.f_lasti]] == "CALL_FUNCTION_EX"
-    if "/manyhands/operators/" in paths[0][0] or (PurePath(paths[0][0]).stem, paths[0][1]) in KERNELS:
+    if "/manyhands/engine/operators/" in paths[0][0] or (PurePath(paths[0][0]).stem, paths[0][1]) in KERNELS:
         return "kernels"
-    is_engine = "/manyhands/engines/" in paths[0][0] or "/manyhands/_internal/" in paths[0][0]
+    is_engine = "/manyhands/engine/" in paths[0][0] or "/manyhands/_internal/" in paths[0][0]
     return "the engine's bookkeeping" if is_engine and not passes_call_on else SCRIPT
 
 
@@ -47,9 +47,9 @@ class ShareSampler:
     """Samples this process from now on, which slows it by a few per cent."""
 
     def __init__(self) -> None:
-        from manyhands.engines.tape.compile.executable import Executable
-        from manyhands.engines.tape.ir.sizes import get_hint
-        from manyhands.operators.bindings import walker
+        from manyhands.engine.operators.bindings import walker
+        from manyhands.engine.tape.compile.executable import Executable
+        from manyhands.engine.tape.ir.sizes import get_hint
 
         self._seconds = collections.Counter()
         self._flops = 0
@@ -78,7 +78,7 @@ class ShareSampler:
 
     def stop(self) -> dict[str, float]:
         """Return the shares, and that which the products would take at 80 % of the peak, at their recorded sizes."""
-        from manyhands.engines.tape.lower.rules.products import measure_peak_flops
+        from manyhands.engine.tape.lower.rules.products import measure_peak_flops
 
         signal.signal(signal.SIGALRM, signal.SIG_IGN)
         products = {

@@ -47,7 +47,7 @@ from benchmarks.harness import measure, rivals
 from benchmarks.harness.measure import Group, Rounds, Spread
 from benchmarks.harness.reporting import Report, describe_machine, parse_names, print_table
 from benchmarks.models.families import FAMILIES, pretrained_loss
-from manyhands.engines.tape.lower.rules.products import measure_peak_flops
+from manyhands.engine.tape.lower.rules.products import measure_peak_flops
 from manyhands.launch.groups import fork_server
 
 #: Our candidates, and their columns in the table.

@@ -15,11 +15,11 @@ from torch.nn import functional as F
 import manyhands as mh
 from benchmarks.gpu._page import Page, ratio
 from benchmarks.harness.reporting import format_time
-from manyhands.interfaces import Batch
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.synchronous import Synchronous
+from manyhands.parallel.interfaces import Batch
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.synchronous import Synchronous
 
 
 def on_two_workers(job: str) -> list[Any]:

@@ -27,7 +27,7 @@ from benchmarks.harness.reporting import format_time
 from benchmarks.harness.rivals import wrap_ddp
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.models.architectures.cnn import cnn
+from manyhands.tasks.models.architectures.cnn import cnn
 
 PLAIN, CAPTURED, DDP = "plain loop", "plain loop in a CUDA graph", "DDP"
 ENGINES, BATCHES, LR, BACKEND = ("eager", "graph"), (50, 1000), 0.01, "nccl"

@@ -15,7 +15,7 @@ from torch import nn
 from benchmarks.gpu._page import Page, ratio
 from benchmarks.literature import boltzmann
 from manyhands._internal.timing import use_torch_threads
-from manyhands.operators.gpu import recurrent
+from manyhands.engine.operators.gpu import recurrent
 
 
 def passes(module: nn.Module, forward: Callable[[], torch.Tensor], *, cudnn: bool = True) -> None:

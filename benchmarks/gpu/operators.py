@@ -22,7 +22,7 @@ from torch import Tensor, nn
 
 from benchmarks.harness.measure import Burst, alternate
 from benchmarks.harness.reporting import Report, arguments, describe_machine
-from manyhands.operators.gpu import recurrent
+from manyhands.engine.operators.gpu import recurrent
 
 #: Steps, batch and hidden units, on both sides of the limits between the forms.
 SIZES = ((64, 8, 64), (64, 8, 128), (64, 32, 128), (512, 32, 128), (64, 256, 128), (64, 32, 256), (64, 64, 1024))

@@ -31,7 +31,7 @@ def build_commit(commit: str) -> dict[str, str]:
         with tempfile.TemporaryDirectory(dir=source.parent) as folder:
             subprocess.run(["git", "archive", "-o", f"{folder}/src.zip", commit, "src"], cwd=ROOT, check=True)
             shutil.unpack_archive(f"{folder}/src.zip", folder)
-            subprocess.run([sys.executable, f"{folder}/src/manyhands/operators/native/build.py"], check=True)
+            subprocess.run([sys.executable, next(Path(folder).rglob("native/build.py"))], check=True)
             Path(folder, "src").rename(source)
     compileall.compile_dir(source, quiet=2)
     return {"PYTHONPATH": os.pathsep.join(filter(None, [str(source), os.environ.get("PYTHONPATH")]))}

@@ -75,7 +75,7 @@ def wait_for_rivals() -> None:
     """Give this command no further slice until the others have called this as often, or have ended."""
     _find_own_numbers()[_STAGE] += 1
     # The engine's report leaves pauses out of torch's time, but not out of its kernels', which would skew its shares.
-    if _VARIABLE in os.environ and (ledger := sys.modules.get("manyhands.engines.tape.policy.ledger")):
+    if _VARIABLE in os.environ and (ledger := sys.modules.get("manyhands.engine.tape.policy.ledger")):
         ledger.MAX_IDLE_S = TIMEOUT_S
 
 

@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.harness.reporting import ROOT, Report
-from tests.hosts.network import Network, NetworkUnavailable
+from tests.launch.hosts.network import Network, NetworkUnavailable
 
 #: The second half of these steps counts, since the engine records and checks in the first.
 STEPS = {"transformer": 120, "encoder": 20, "resnet": 24, "perceptron": 120, "adapters": 20}

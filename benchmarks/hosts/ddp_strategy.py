@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 
 from benchmarks.harness.reporting import ROOT, Report
-from tests.hosts.network import Host, Network, NetworkUnavailable
+from tests.launch.hosts.network import Host, Network, NetworkUnavailable
 
 STRATEGY = "local(every=8, overlap=True, compress='int8')"
 TARGET_LOSS, QUICK_LOSS = 1.95, 4.0

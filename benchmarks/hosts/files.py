@@ -6,7 +6,7 @@ The first start is the time to a script's first line; what the files add is the 
 data. tar sends the same folder to both hosts at once. Before each timed barrier of the second kind, worker 0 writes one
 file that the other host then needs.
 
-The hosts are namespaces of this machine (tests/hosts/network.py), so this needs root, and they share its cores.
+The hosts are namespaces of this machine (tests/launch/hosts/network.py), so this needs root, and they share its cores.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import time
 
 from benchmarks.harness.measure import Spread
 from benchmarks.harness.reporting import Report, Target, arguments
-from tests.hosts.network import Network, NetworkUnavailable
+from tests.launch.hosts.network import Network, NetworkUnavailable
 
 FILES, FILES_PER_FOLDER, FILE_B = 50_000, 500, 1000
 SCRIPT = """\

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 import manyhands as mh
 from benchmarks.harness.reporting import ROOT, Report
-from tests.prediction.clusters import make_hosts
+from tests.planning.prediction.clusters import make_hosts
 
 RATES_MBIT = {"100 Mbit/s": 100, "1 Gbit/s": 1000, "10 Gbit/s": 10_000}
 HOSTS = 2, 4, 16, 64

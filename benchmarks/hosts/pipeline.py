@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.harness.reporting import Report
-from tests.hosts.network import Host, Network, NetworkUnavailable
+from tests.launch.hosts.network import Host, Network, NetworkUnavailable
 
 TIMEOUT_S = 1800
 

@@ -1,8 +1,8 @@
 """``predict --hosts`` against ``train --hosts`` on two hosts with one core each, at 1 Gbit/s, 100 Mbit/s and 20 Mbit/s.
 
-The hosts are network namespaces with a real sshd, whose links are limited by ``tc tbf`` (tests/hosts/network.py). A
-step is the mean over the last two thirds of a run. "One machine or two" is compared with a run on one host, and counts
-where the measured gain is clear. It needs root, and takes about ten minutes.
+The hosts are network namespaces with a real sshd, whose links are limited by ``tc tbf``
+(tests/launch/hosts/network.py). A step is the mean over the last two thirds of a run. "One machine or two" is compared
+with a run on one host, and counts where the measured gain is clear. It needs root, and takes about ten minutes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.harness import measure
 from benchmarks.harness.reporting import Report, Target, arguments
-from tests.hosts.network import Host, Network, NetworkUnavailable
+from tests.launch.hosts.network import Host, Network, NetworkUnavailable
 
 RATES_MBIT = (1000, 100, 20)
 #: Each epoch has whole batches.

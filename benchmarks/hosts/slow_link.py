@@ -1,6 +1,6 @@
 """A step of a 15-million-parameter perceptron on two workers with a slow link between them: ours and DDP, over gloo.
 
-The link is real: two hosts of the test network (tests/hosts/network.py), limited by ``tc tbf``. Each host
+The link is real: two hosts of the test network (tests/launch/hosts/network.py), limited by ``tc tbf``. Each host
 holds one worker, a process of one thread. A candidate's figure is the median step of the slower worker; dense steps are
 few because they are long. Needs root (namespaces and tc); without it, it says so and does nothing.
 
@@ -22,7 +22,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.harness.reporting import Report
-from tests.hosts.network import Host, Network, NetworkUnavailable
+from tests.launch.hosts.network import Host, Network, NetworkUnavailable
 
 HIDDEN = (3072, 4096)
 BATCH = 64
@@ -81,7 +81,7 @@ def data_and_model() -> tuple[object, object, object]:
     """This rank's share of a batch, which is drawn once, and the model."""
     import torch
 
-    from manyhands.models.architectures.perceptron import perceptron
+    from manyhands.tasks.models.architectures.perceptron import perceptron
 
     torch.manual_seed(1)
     model = perceptron((784,), 10, hidden=HIDDEN)
@@ -99,9 +99,9 @@ def ours(compress: str) -> Made:
         from manyhands.communication.topology import Mesh
         from manyhands.communication.transports.gloo.communicator import GlooCommunicator
         from manyhands.communication.transports.single import SingleCommunicator
-        from manyhands.interfaces import Batch
-        from manyhands.plan import parse_strategy
-        from manyhands.replica.data_replica import DataReplica
+        from manyhands.parallel.interfaces import Batch
+        from manyhands.parallel.replica.data_replica import DataReplica
+        from manyhands.training.plan import parse_strategy
 
         model, x, y = data_and_model()
         alone = compress == NOTHING

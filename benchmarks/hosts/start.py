@@ -2,8 +2,8 @@
 
 python -m benchmarks.hosts.start [--quick] [--json FILE] [--rounds N]
 
-The hosts are namespaces of this machine (tests/hosts/network.py), so this needs root, and they share its cores. The
-command is typed on a fourth host. `train` is timed to the end of a run of one step, which includes its checkpoint.
+The hosts are namespaces of this machine (tests/launch/hosts/network.py), so this needs root, and they share its cores.
+The command is typed on a fourth host. `train` is timed to the end of a run of one step, which includes its checkpoint.
 `run` is also timed in a project that sends 1 GB in 2,000 files, which the hosts have from an earlier command.
 """
 
@@ -16,7 +16,7 @@ import time
 
 from benchmarks.harness.measure import Spread
 from benchmarks.harness.reporting import Report, Target, arguments
-from tests.hosts.network import Host, Network, NetworkUnavailable
+from tests.launch.hosts.network import Host, Network, NetworkUnavailable
 
 LIMIT_S, DATA_LIMIT_S = 15.0, 2.0
 DATA_FILES, FILE_B = 2000, 500_000

@@ -1,7 +1,8 @@
 """Streaming `diloco` with 2-bit sparse updates on a slow link: a small GPT on Tiny Shakespeare, one host against two.
 
-The hosts are network namespaces of one core each (tests/hosts/network.py), joined by 100 Mbit/s with a round trip of
-50 ms. For each seed, `manyhands train` runs on one host and then on both, with the same batches of the same size.
+The hosts are network namespaces of one core each (tests/launch/hosts/network.py), joined by 100 Mbit/s with a round
+trip of 50 ms. For each seed, `manyhands train` runs on one host and then on both, with the same batches of the same
+size.
 
 - `synchronous` learns what one process learns, so its loss curve is that of the run on one host, and its bytes are
   those that it declares.
@@ -33,7 +34,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.harness import measure
 from benchmarks.harness.reporting import Report, Target, arguments
-from tests.hosts.network import Network, NetworkUnavailable
+from tests.launch.hosts.network import Network, NetworkUnavailable
 
 MBIT, ROUND_TRIP_MS = 100, 50
 LAYERS, WIDTH, BATCH = 2, 96, 64
@@ -108,7 +109,7 @@ def time_ddp_on_rank(steps: int) -> None:
     import torch
 
     from benchmarks.harness.rivals import wrap_ddp
-    from manyhands.models.architectures.gpt import gpt
+    from manyhands.tasks.models.architectures.gpt import gpt
 
     torch.set_num_threads(1)
     model = wrap_ddp(gpt((64,), 65, layers=LAYERS, width=WIDTH))
@@ -135,7 +136,7 @@ def time_ddp_step(network: Network, steps: int) -> float:
 
 def compare(network: Network, strategy: str, ddp_step_s: float, *, seed: int, steps: int) -> dict[str, float]:
     """Train with one seed on one host and on two; print and return the measurements."""
-    from manyhands.strategies.synchronous import Synchronous
+    from manyhands.parallel.strategies.synchronous import Synchronous
 
     alone = train(network, None, seed=seed, steps=steps)
     print(f"  seed {seed}, one host:  loss {alone.loss:.4f} after {alone.history[-1]['train_s']:.1f} s", flush=True)

@@ -2,8 +2,9 @@
 
 python -m benchmarks.hosts.sweep [--quick] [--json FILE] [--rounds N]
 
-The hosts are namespaces of this machine (tests/hosts/network.py), so this needs root, and the command shares their
-cores. A connection cannot be paused, so whole commands take turns: two hosts run before and after each run of one.
+The hosts are namespaces of this machine (tests/launch/hosts/network.py), so this needs root, and the command shares
+their cores. A connection cannot be paused, so whole commands take turns: two hosts run before and after each run of
+one.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import time
 
 from benchmarks.harness.measure import Spread
 from benchmarks.harness.reporting import ROOT, Report, arguments
-from tests.hosts.network import Host, Network, NetworkUnavailable
+from tests.launch.hosts.network import Host, Network, NetworkUnavailable
 
 
 def time_sweep(laptop: Host, hosts: str, seeds: int, epochs: int) -> float:

@@ -31,12 +31,12 @@ from benchmarks.harness.measure import Group, WorkerBursts
 from benchmarks.harness.reporting import Report, Target, arguments
 from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.communication.topology import Mesh
-from manyhands.interfaces import Batch
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.literature.ampnet.placement import build_and_place_graph
-from manyhands.literature.ampnet.replica import GraphReplica, keep_nodes
-from manyhands.literature.ampnet.strategy import AMPNet
+from manyhands.parallel.interfaces import Batch
+from manyhands.research.literature.ampnet.placement import build_and_place_graph
+from manyhands.research.literature.ampnet.replica import GraphReplica, keep_nodes
+from manyhands.research.literature.ampnet.strategy import AMPNet
 
 WORKERS, LAYERS, NARROW, WIDTH, SAMPLES, INSTANCES = 2, 4, 32, 1024, 32, 32
 KEYS = (1, 2, 4)

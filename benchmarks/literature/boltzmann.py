@@ -22,8 +22,8 @@ from torch.nn import functional as F
 from benchmarks.harness.measure import Group, alternate
 from benchmarks.harness.reporting import Report, arguments
 from manyhands._internal.host import process_memory
-from manyhands.models import build
-from manyhands.operators.boltzmann import RBM, reference_cd_loss
+from manyhands.engine.operators.boltzmann import RBM, reference_cd_loss
+from manyhands.tasks.models import build
 
 BATCHED, SAMPLES, AUTOGRAD = WAYS = ("batched", "sample by sample", "autograd")
 PIXELS, BATCH = 784, 100

@@ -34,17 +34,17 @@ from torch.nn import functional as F
 from benchmarks.harness import measure
 from benchmarks.harness.measure import Burst, Group, Spread, WorkerBursts
 from benchmarks.harness.reporting import Report, Target, arguments
-from manyhands import models
 from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.communication.communicator import Communicator
-from manyhands.data import Splits
-from manyhands.data.built_in.sparse import sparse_logistic
-from manyhands.interfaces import Batch, Worker
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.models import losses
-from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.hogwild import Hogwild
+from manyhands.parallel.interfaces import Batch, Worker
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.hogwild import Hogwild
+from manyhands.tasks import models
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.built_in.sparse import sparse_logistic
+from manyhands.tasks.models import losses
 
 LR = 0.5
 SAMPLES, FEATURES, SUPPORT = 20_000, 2_000, 10

@@ -20,16 +20,16 @@ from typing import NamedTuple
 import torch
 
 from benchmarks.harness.reporting import Report, arguments
-from manyhands import models
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
-from manyhands.interfaces import Batch
-from manyhands.literature.one_weird_trick.network import SCHEMES, find_dense_layers, split_network
-from manyhands.literature.one_weird_trick.passes import dense_traffic_B, gradient_traffic_B
-from manyhands.literature.one_weird_trick.replica import SplitNetworkReplica
-from manyhands.models import losses
-from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.synchronous import Synchronous
+from manyhands.parallel.interfaces import Batch
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.synchronous import Synchronous
+from manyhands.research.literature.one_weird_trick.network import SCHEMES, find_dense_layers, split_network
+from manyhands.research.literature.one_weird_trick.passes import dense_traffic_B, gradient_traffic_B
+from manyhands.research.literature.one_weird_trick.replica import SplitNetworkReplica
+from manyhands.tasks import models
+from manyhands.tasks.models import losses
 
 WORKERS = 8
 

@@ -29,11 +29,11 @@ from benchmarks.harness import measure
 from benchmarks.harness.measure import Rounds, Spread, WorkerBursts
 from benchmarks.harness.reporting import Report, Target, arguments
 from manyhands.communication.communicator import Communicator
-from manyhands.interfaces import Batch, Worker
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.asynchronous import Asynchronous
+from manyhands.parallel.interfaces import Batch, Worker
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.asynchronous import Asynchronous
 
 MB = 10**6
 SHARDS = 2

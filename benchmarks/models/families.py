@@ -314,7 +314,7 @@ def mask_loss(model: Any, images: Tensor, masks: Tensor) -> Tensor:
 
 def build_chain(name: str) -> nn.Module:
     """Build one of manyhands' own networks for MNIST. It is imported late, since some benchmarks time that."""
-    from manyhands import models
+    from manyhands.tasks import models
 
     return models.build(name, inputs=(1, 28, 28), classes=10)
 

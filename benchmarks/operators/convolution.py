@@ -25,9 +25,9 @@ from benchmarks.harness.measure import Round, Rounds, Spread
 from benchmarks.harness.reporting import Report, Target, arguments
 from benchmarks.models.image_networks import IMAGE, NETWORKS, Layer, layers_of
 from manyhands._internal.host import process_memory
-from manyhands.operators.bindings import library
-from manyhands.operators.convolution.module import Conv2d
-from manyhands.operators.operator import TORCH
+from manyhands.engine.operators.bindings import library
+from manyhands.engine.operators.convolution.module import Conv2d
+from manyhands.engine.operators.operator import TORCH
 
 MEAN, LEAST = 1.3, 1.0
 NCHW, LAST, CHOSEN, RULE = "torch, NCHW", "torch, channels_last", "chosen per layer, NCHW", "by the rule, NCHW"

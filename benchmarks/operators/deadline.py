@@ -12,9 +12,9 @@ import torch
 
 import manyhands as mh
 from benchmarks.harness.reporting import Report, arguments
-from manyhands import data
 from manyhands._internal.host import process_memory
 from manyhands._internal.timing import time_call
+from manyhands.tasks import data
 
 
 def deadline(report: Report, source: str, deadline_s: float = 5e-3) -> None:

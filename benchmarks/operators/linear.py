@@ -29,10 +29,10 @@ from torch import nn
 import manyhands as mh
 from benchmarks.harness.measure import Group, Rounds, Spread, alternate
 from benchmarks.harness.reporting import Report, Target, arguments
-from manyhands import data, models
 from manyhands._internal.host import process_memory
-from manyhands.operators.bindings import library
-from manyhands.operators.linear import BLOCKED, INT8, Linear
+from manyhands.engine.operators.bindings import library
+from manyhands.engine.operators.linear import BLOCKED, INT8, Linear
+from manyhands.tasks import data, models
 
 TORCH, TORCH_INT8 = "torch", "torch's int8"
 #: Torch's time in float32 over ours in 8 bits, by width and batch.

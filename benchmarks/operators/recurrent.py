@@ -20,8 +20,8 @@ from benchmarks.harness import measure
 from benchmarks.harness.measure import Rounds, Spread
 from benchmarks.harness.reporting import Report, Target, arguments
 from manyhands._internal.host.process_memory import tune_allocator
-from manyhands.operators.bindings import library
-from manyhands.operators.recurrence.modules import GRU, LSTM, RNN
+from manyhands.engine.operators.bindings import library
+from manyhands.engine.operators.recurrence.modules import GRU, LSTM, RNN
 
 HIDDEN = 128
 #: Module, batch, and the target for torch / ours.

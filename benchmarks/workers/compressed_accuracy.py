@@ -9,7 +9,7 @@ machine; ``--real`` trains on two processes.
     perceptron  of a million parameters, likewise; Strom's threshold: ≥ 300 × less traffic there, ≥ 50 × on the cnn
     gpt         the character transformer on Tiny Shakespeare, 300 steps of 16 windows; target: test loss within 1 %
 
-Settings are those of `manyhands.literature.compression_study.settings`, including the dense baselines. With
+Settings are those of `manyhands.research.literature.compression_study.settings`, including the dense baselines. With
 several seeds the verdict is on the mean of the differences from dense, run by run of the same seed.
 
     python -m benchmarks.workers.compressed_accuracy [--models cnn gpt] [--schemes strom 'top_k(ratio=0.1)' …]
@@ -35,7 +35,11 @@ import manyhands as mh
 from benchmarks.harness.reporting import Report
 from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.errors import NonFiniteLoss, WorkerFailed
-from manyhands.literature.compression_study.settings import SETTINGS, CompressionTaskSettings, CompressorSetting
+from manyhands.research.literature.compression_study.settings import (
+    SETTINGS,
+    CompressionTaskSettings,
+    CompressorSetting,
+)
 
 POINTS, LOSS_SHARE = 0.005, 0.01
 

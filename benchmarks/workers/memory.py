@@ -29,20 +29,21 @@ import torch
 import manyhands as mh
 from benchmarks.harness.measure import Spread
 from benchmarks.harness.reporting import Report, Target, arguments
-from manyhands import api, models
+from manyhands import api
 from manyhands._internal.host import process_memory
-from manyhands.interfaces import Batch
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.models import losses
-from manyhands.parallelism.sharded.units import UNIT_SIZE_DIVISOR
-from manyhands.plan import ResolvedPlan
-from manyhands.replica.buckets import BUCKET_B
-from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.synchronous import Synchronous
-from manyhands.task import Task, from_table
+from manyhands.parallel.interfaces import Batch
+from manyhands.parallel.partitions.sharded.units import UNIT_SIZE_DIVISOR
+from manyhands.parallel.replica.buckets import BUCKET_B
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.synchronous import Synchronous
+from manyhands.tasks import models
+from manyhands.tasks.models import losses
+from manyhands.training.plan import ResolvedPlan
 from manyhands.training.run import RunOptions
 from manyhands.training.setup import prepare_run
+from manyhands.training.task import Task, from_table
 
 SAMPLES = 4  # per worker: activations are not what is measured
 #: Kernels' work space and the heap's own book-keeping come to some megabytes a worker.

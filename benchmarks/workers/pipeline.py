@@ -35,14 +35,14 @@ from benchmarks.harness.measure import Group, WorkerBursts
 from benchmarks.harness.reporting import Report, Target, arguments
 from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.communication.topology import Mesh
-from manyhands.interfaces import Batch
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.parallelism.pipeline import schedules
-from manyhands.parallelism.pipeline.asynchronous.strategy import PipeDream
-from manyhands.parallelism.pipeline.asynchronous.weight_stashing import StashingReplica
-from manyhands.parallelism.pipeline.runtime import Pipeline, PipelineTimes, compute_measured_bubble
-from manyhands.parallelism.pipeline.scheduling import gpipe
+from manyhands.parallel.interfaces import Batch
+from manyhands.parallel.partitions.pipeline import schedules
+from manyhands.parallel.partitions.pipeline.asynchronous.strategy import PipeDream
+from manyhands.parallel.partitions.pipeline.asynchronous.weight_stashing import StashingReplica
+from manyhands.parallel.partitions.pipeline.runtime import Pipeline, PipelineTimes, compute_measured_bubble
+from manyhands.parallel.partitions.pipeline.scheduling import gpipe
 
 STAGES = 2
 OURS = ("gpipe", "one_f_one_b", "zero_bubble")

@@ -49,14 +49,14 @@ from manyhands._internal.host import process_memory
 from manyhands.api.plans.deferred_model import LargeModelPlanner
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.communication.topology import Mesh
-from manyhands.interfaces import Batch
 from manyhands.launch.groups import fork_server
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.plan import ResolvedPlan
-from manyhands.task import from_table
+from manyhands.parallel.interfaces import Batch
+from manyhands.training.plan import ResolvedPlan
 from manyhands.training.run import RunOptions
 from manyhands.training.setup import prepare_run
+from manyhands.training.task import from_table
 
 RANKS = 2
 ADAMW = {"lr": 1e-4, "weight_decay": 0.01}

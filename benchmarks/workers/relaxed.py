@@ -40,16 +40,16 @@ from benchmarks.harness.reporting import Report, Target, arguments
 from benchmarks.literature.null_step import D1, null_worker
 from benchmarks.models.families import build_chain, draw_labeled
 from manyhands.communication.communicator import Communicator
-from manyhands.data.built_in.mnist import mnist
 from manyhands.errors import ManyhandsError
-from manyhands.interfaces import Batch, Worker
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.models import losses
-from manyhands.optim import optimizers
-from manyhands.plan import parse_strategy
-from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.parameter_server.server import run_servers
+from manyhands.parallel.interfaces import Batch, Worker
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.parameter_server.server import run_servers
+from manyhands.tasks.data.built_in.mnist import mnist
+from manyhands.tasks.models import losses
+from manyhands.tasks.optim import optimizers
+from manyhands.training.plan import parse_strategy
 
 WORKERS = 2
 SHARED, GLOO = "asynchronous on shared", "asynchronous on gloo, a rank serves"

@@ -19,17 +19,12 @@ from manyhands.version import VERSION as _VERSION
 
 __version__: str = _VERSION
 
-_moved.MovedFinder(_moved.MOVED).install()
+_moved.FINDER.install()
 
 if TYPE_CHECKING:
-    from manyhands import cluster as cluster
     from manyhands import compressors as compressors
-    from manyhands import data as data
     from manyhands import errors as errors
     from manyhands import extend as extend
-    from manyhands import operators as operators
-    from manyhands import strategies as strategies
-    from manyhands import studies as studies
     from manyhands import testing as testing
     from manyhands.api.calibrate import calibrate as calibrate
     from manyhands.api.predict import predict as predict
@@ -39,71 +34,76 @@ if TYPE_CHECKING:
     from manyhands.api.search import search as search
     from manyhands.api.simulate import simulate as simulate
     from manyhands.api.train import train as train
-    from manyhands.cluster import Cluster as Cluster
+    from manyhands.api.trained.export import export as export
+    from manyhands.api.trained.model import TrainedModel as TrainedModel
+    from manyhands.api.trained.model import load as load
     from manyhands.communication.topology import Mesh as Mesh
-    from manyhands.engines.acceleration import Acceleration as Acceleration
-    from manyhands.engines.acceleration import accelerate as accelerate
+    from manyhands.engine import operators as operators
+    from manyhands.engine.acceleration import Acceleration as Acceleration
+    from manyhands.engine.acceleration import accelerate as accelerate
     from manyhands.errors import ManyhandsError as ManyhandsError
-    from manyhands.interfaces import Measurement as Measurement
-    from manyhands.plan import Plan as Plan
-    from manyhands.prediction.calibration.procedure import Calibration as Calibration
-    from manyhands.prediction.search.ranking import Ranking as Ranking
-    from manyhands.prediction.step_time.step import Prediction as Prediction
-    from manyhands.replica.whole_batch import gather as gather
-    from manyhands.simulation.scaling import Scaling as Scaling
-    from manyhands.simulation.simulator import Simulation as Simulation
-    from manyhands.strategies.replica_average import ReplicaAverage as ReplicaAverage
-    from manyhands.strategies.slice_own_batch import SliceOwnBatch as SliceOwnBatch
-    from manyhands.strategies.slice_update import SliceUpdate as SliceUpdate
-    from manyhands.strategies.synchronous import Synchronous as Synchronous
-    from manyhands.task import Task as Task
-    from manyhands.trained.export import export as export
-    from manyhands.trained.model import TrainedModel as TrainedModel
-    from manyhands.trained.model import load as load
-    from manyhands.user_loop.join import join as join
-    from manyhands.user_loop.worker import LoopWorker as LoopWorker
+    from manyhands.parallel import strategies as strategies
+    from manyhands.parallel.interfaces import Measurement as Measurement
+    from manyhands.parallel.replica.whole_batch import gather as gather
+    from manyhands.parallel.strategies.replica_average import ReplicaAverage as ReplicaAverage
+    from manyhands.parallel.strategies.slice_own_batch import SliceOwnBatch as SliceOwnBatch
+    from manyhands.parallel.strategies.slice_update import SliceUpdate as SliceUpdate
+    from manyhands.parallel.strategies.synchronous import Synchronous as Synchronous
+    from manyhands.planning import cluster as cluster
+    from manyhands.planning.cluster import Cluster as Cluster
+    from manyhands.planning.prediction.calibration.procedure import Calibration as Calibration
+    from manyhands.planning.prediction.search.ranking import Ranking as Ranking
+    from manyhands.planning.prediction.step_time.step import Prediction as Prediction
+    from manyhands.planning.simulation.scaling import Scaling as Scaling
+    from manyhands.planning.simulation.simulator import Simulation as Simulation
+    from manyhands.research import studies as studies
+    from manyhands.scripts.user_loop.join import join as join
+    from manyhands.scripts.user_loop.worker import LoopWorker as LoopWorker
+    from manyhands.tasks import data as data
+    from manyhands.training.plan import Plan as Plan
+    from manyhands.training.task import Task as Task
 else:
     # In the order of the reference.
     _export_lazily(
         __name__,
         [
-            "manyhands.engines.acceleration:accelerate",
-            "manyhands.engines.acceleration:Acceleration",
-            "manyhands.task:Task",
-            "manyhands.plan:Plan",
+            "manyhands.engine.acceleration:accelerate",
+            "manyhands.engine.acceleration:Acceleration",
+            "manyhands.training.task:Task",
+            "manyhands.training.plan:Plan",
             "manyhands.communication.topology:Mesh",
-            "manyhands.cluster:Cluster",
+            "manyhands.planning.cluster:Cluster",
             "manyhands.api:train",
             "manyhands.api:Result",
-            "manyhands.interfaces:Measurement",
-            "manyhands.trained.model:load",
-            "manyhands.trained.model:TrainedModel",
-            "manyhands.trained.export:export",
-            "manyhands.user_loop.join:join",
-            "manyhands.user_loop.worker:LoopWorker",
-            "manyhands.replica.whole_batch:gather",
+            "manyhands.parallel.interfaces:Measurement",
+            "manyhands.api.trained.model:load",
+            "manyhands.api.trained.model:TrainedModel",
+            "manyhands.api.trained.export:export",
+            "manyhands.scripts.user_loop.join:join",
+            "manyhands.scripts.user_loop.worker:LoopWorker",
+            "manyhands.parallel.replica.whole_batch:gather",
             "manyhands.api:predict",
-            "manyhands.prediction.step_time.step:Prediction",
+            "manyhands.planning.prediction.step_time.step:Prediction",
             "manyhands.api:simulate",
-            "manyhands.simulation.simulator:Simulation",
+            "manyhands.planning.simulation.simulator:Simulation",
             "manyhands.api:search",
-            "manyhands.prediction.search.ranking:Ranking",
+            "manyhands.planning.prediction.search.ranking:Ranking",
             "manyhands.api:scale",
-            "manyhands.simulation.scaling:Scaling",
+            "manyhands.planning.simulation.scaling:Scaling",
             "manyhands.api:calibrate",
-            "manyhands.prediction.calibration.procedure:Calibration",
+            "manyhands.planning.prediction.calibration.procedure:Calibration",
             "manyhands.errors:ManyhandsError",
             "manyhands.api:LastCheckpointNotWritten",
-            "manyhands.strategies.synchronous:Synchronous",
-            "manyhands.strategies.replica_average:ReplicaAverage",
-            "manyhands.strategies.slice_update:SliceUpdate",
-            "manyhands.strategies.slice_own_batch:SliceOwnBatch",
-            "manyhands.strategies",
+            "manyhands.parallel.strategies.synchronous:Synchronous",
+            "manyhands.parallel.strategies.replica_average:ReplicaAverage",
+            "manyhands.parallel.strategies.slice_update:SliceUpdate",
+            "manyhands.parallel.strategies.slice_own_batch:SliceOwnBatch",
+            "manyhands.parallel.strategies",
             "manyhands.compressors",
-            "manyhands.operators",
-            "manyhands.data",
-            "manyhands.cluster",
-            "manyhands.studies",
+            "manyhands.engine.operators",
+            "manyhands.tasks.data",
+            "manyhands.planning.cluster",
+            "manyhands.research.studies",
             "manyhands.errors",
             "manyhands.extend",
             "manyhands.testing",

@@ -19,9 +19,9 @@ from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Compressor, ExchangeCost
 from manyhands.communication.transport import Rendezvous, StartMethod, Transport, UnavailableReason, WorkerSlot
 from manyhands.communication.transports.common.world import World
-from manyhands.engines.engine import Engine, Program, WholeStep
+from manyhands.engine.engine import Engine, Program, WholeStep
 from manyhands.errors import Problem
-from manyhands.interfaces import (
+from manyhands.parallel.interfaces import (
     Batch,
     Block,
     BufferRef,
@@ -35,10 +35,10 @@ from manyhands.interfaces import (
     Traffic,
     Worker,
 )
-from manyhands.parallelism.cut import Cut, CutOptions, LocalPartition, RankOutline, Workload
-from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
-from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.robust.aggregation import Aggregation
+from manyhands.parallel.partitions.cut import Cut, CutOptions, LocalPartition, RankOutline, Workload
+from manyhands.parallel.partitions.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.robust.aggregation import Aggregation
 
 __all__ = [  # noqa: RUF022
     # Strategies

@@ -13,15 +13,15 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from manyhands._internal.registry import get_module_name, import_object
+from manyhands.cli.diagnostics import verify
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports import SINGLE_WORKER, choose_default_transport
-from manyhands.diagnostics import verify
-from manyhands.interfaces import Strategy
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.plan import parse_strategy
-from manyhands.strategies.parameter_server.server import run_servers
+from manyhands.parallel.interfaces import Strategy
+from manyhands.parallel.strategies.parameter_server.server import run_servers
+from manyhands.training.plan import parse_strategy
 
 __all__ = ["check_strategy", "run_ranks"]
 

@@ -17,9 +17,9 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan, UnknownName
-from manyhands.plan import Plan
-from manyhands.task import Task, from_table
+from manyhands.training.plan import Plan
 from manyhands.training.sampling.sampler import make_permutation
+from manyhands.training.task import Task, from_table
 from tests.matrices import halved
 from tests.training import factories
 from tests.training.factories import HERE
@@ -202,7 +202,7 @@ def test_more_workers_than_samples_is_correct_and_reported():
 
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_bytes_per_step_match_the_declared_traffic(strategy):
-    from manyhands.plan import parse_strategy
+    from manyhands.training.plan import parse_strategy
 
     summary = trained(4, strategy).summary
     declared = parse_strategy(summary.strategy).traffic(summary.parameters, 4, 8).sent_B_per_step

@@ -5,18 +5,18 @@ import torch
 from torch import nn
 
 import manyhands as mh
-from manyhands import data
 from manyhands.api.tasks.metric_checks import probe_metrics
-from manyhands.operators.common.layer_calls import record_layer_calls
-from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayPlanner
-from manyhands.parallelism.pipeline.splitting.sequential import find_split_points
-from manyhands.parallelism.sharded.units import find_shard_units
-from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
-from manyhands.prediction.analytic.operations import trace_step
-from manyhands.prediction.auto.engine_choice import find_engine_problem
-from manyhands.prediction.memory.liveness import trace_passes
+from manyhands.engine.operators.common.layer_calls import record_layer_calls
+from manyhands.parallel.partitions.pipeline.splitting.replay_layout import ReplayPlanner
+from manyhands.parallel.partitions.pipeline.splitting.sequential import find_split_points
+from manyhands.parallel.partitions.sharded.units import find_shard_units
+from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
+from manyhands.planning.prediction.analytic.operations import trace_step
+from manyhands.planning.prediction.auto.engine_choice import find_engine_problem
+from manyhands.planning.prediction.memory.liveness import trace_passes
+from manyhands.tasks import data
+from tests.scripts.user_loop.running import on_workers
 from tests.stateful import Stateful, StatefulLoss, build_stateful_model, take_snapshot
-from tests.user_loop.running import on_workers
 
 X = torch.arange(32) % 8
 ALONE = mh.Plan(workers=1, engine="eager")

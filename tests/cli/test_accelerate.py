@@ -14,7 +14,7 @@ import pytest
 import torch
 
 import manyhands as mh
-from manyhands.autostart import launcher, tracebacks
+from manyhands.engine.autostart import launcher, tracebacks
 
 NO_TORCH = "manyhands: acceleration is off, since the script has not imported torch.\n"
 INTROSPECTION = """

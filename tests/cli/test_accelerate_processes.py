@@ -15,9 +15,9 @@ import pytest
 import torch
 
 from manyhands._internal.timing import use_torch_threads
-from manyhands.autostart import children, core_shares, launcher, reports
-from manyhands.engines.acceleration_report import AccelerationReport, CostlyReason, join_reports
-from tests.engines.tape.programs import needs_library
+from manyhands.engine.acceleration_report import AccelerationReport, CostlyReason, join_reports
+from manyhands.engine.autostart import children, core_shares, launcher, reports
+from tests.engine.tape.programs import needs_library
 
 needs_posix = pytest.mark.skipif(os.name == "nt", reason="needs fork and a shell")
 FOLDS = """

@@ -9,17 +9,17 @@ import pytest
 
 from manyhands import api
 from manyhands._internal.host.quota import read_cpu_quota
+from manyhands._internal.reports.formatting import format_bytes, format_seconds
 from manyhands.cli import options
 from manyhands.cli.commands.list_names import KINDS
+from manyhands.cli.diagnostics import doctor, listing, verify
 from manyhands.cli.documents.run_summary import format_step_parts
-from manyhands.diagnostics import doctor, listing, verify
+from manyhands.engine.operators.bindings import library
 from manyhands.errors import BadInput
-from manyhands.interfaces import StepParts
-from manyhands.operators.bindings import library
-from manyhands.plan import Plan
-from manyhands.reports.formatting import format_bytes, format_seconds
-from manyhands.strategies import strategies
-from manyhands.task import Task
+from manyhands.parallel.interfaces import StepParts
+from manyhands.parallel.strategies import strategies
+from manyhands.training.plan import Plan
+from manyhands.training.task import Task
 
 
 @pytest.mark.parametrize("command", ["predict", "search"])
@@ -164,8 +164,8 @@ def test_verify_skips_strategies_that_reject_the_optimizer(run):
 FAULTY_STRATEGIES = """
     from dataclasses import dataclass
     from typing import ClassVar
-    from manyhands.strategies.slice_own_batch import SliceOwnBatch
-    from manyhands.interfaces import Strategy, Traffic, Worker
+    from manyhands.parallel.strategies.slice_own_batch import SliceOwnBatch
+    from manyhands.parallel.interfaces import Strategy, Traffic, Worker
 
     @dataclass(frozen=True)
     class Exact(SliceOwnBatch):

@@ -14,7 +14,7 @@ import manyhands as mh
 from manyhands._internal.wrapping import wrap_for, wrap_lines
 from manyhands.cli.arguments.wrong_guesses import explain_late_compare
 from manyhands.errors import BadInput
-from tests.user_loop.running import on_workers
+from tests.scripts.user_loop.running import on_workers
 
 
 @pytest.fixture(autouse=True)

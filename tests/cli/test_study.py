@@ -5,12 +5,13 @@ import re
 
 import pytest
 
-from manyhands import api, studies
+from manyhands import api
 from manyhands.errors import BadInput
-from manyhands.studies import presets
-from manyhands.studies.grid import Study
-from manyhands.studies.runner import machine_noise
-from tests.studies.fakes import measurement
+from manyhands.research import studies
+from manyhands.research.studies import presets
+from manyhands.research.studies.grid import Study
+from manyhands.research.studies.runner import machine_noise
+from tests.research.studies.fakes import measurement
 
 FILE = """
 [study]
@@ -199,7 +200,7 @@ def test_task_options_reach_the_task(run, file, trained):
 
 def test_every_field_of_a_task_is_an_option():
     from manyhands.cli.commands.study import STUDY_TASK_OPTIONS
-    from manyhands.studies.grid import TASK_KEYS
+    from manyhands.research.studies.grid import TASK_KEYS
 
     assert set(STUDY_TASK_OPTIONS) == set(TASK_KEYS)
 

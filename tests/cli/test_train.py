@@ -8,7 +8,7 @@ import pytest
 
 from manyhands.cli import options
 from manyhands.cli.arguments import request
-from manyhands.operators.bindings import library
+from manyhands.engine.operators.bindings import library
 
 DIGITS = ("train", "--data", "digits", "--workers", "2", "--transport", "threads", "-q")
 
@@ -45,7 +45,7 @@ def test_json_is_one_document_equal_to_the_file(run, tmp_path):
 
 
 def test_custom_engine_is_in_the_summary_and_kept_on_resume(run, tmp_path):
-    engine, folder = "tests.prediction.fakes:Alike", tmp_path / "run"
+    engine, folder = "tests.planning.prediction.fakes:Alike", tmp_path / "run"
     status, out, _ = run(*DIGITS, "--steps", 2, "--engine", engine, "--out", folder)
     assert status == 0
     assert f"engine              {engine}" in out

@@ -9,7 +9,7 @@ import torch
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.training.checkpoints import checkpoint
-from tests.hosts.fake_ssh import write_files
+from tests.launch.hosts.fake_ssh import write_files
 
 TRAIN = "train --data a.csv --steps 1 --workers 1 --engine eager --log none --out ."
 STUDY = "study --quick --data a.csv --out ."

@@ -12,13 +12,13 @@ import time
 import pytest
 from rich.console import Console
 
+from manyhands._internal.records import format_json
+from manyhands._internal.reports.text_plot import plot_curve
 from manyhands.cli.commands import watch
-from manyhands.reports.text_plot import plot_curve
-from manyhands.reports.watch import logs
-from manyhands.reports.watch.diagnosis import diagnose_run
-from manyhands.reports.watch.screen import format_screen
-from manyhands.reports.watch.snapshot import read_snapshot
-from manyhands.training.logging.run_log import format_json
+from manyhands.cli.watch import logs
+from manyhands.cli.watch.diagnosis import diagnose_run
+from manyhands.cli.watch.screen import format_screen
+from manyhands.cli.watch.snapshot import read_snapshot
 from manyhands.training.logging.status_files import (
     AttemptRecord,
     PhaseTotals,

@@ -20,8 +20,8 @@ DEADLINE_S = 55
 #: Imported once by the fork server, instead of by each worker.
 WORKERS_IMPORT = (
     "manyhands.communication.transports.nccl.communicator",
-    "manyhands.parallelism.pipeline.cut",
-    "manyhands.parallelism.tensor.cut",
+    "manyhands.parallel.partitions.pipeline.cut",
+    "manyhands.parallel.partitions.tensor.cut",
     "tests.devices.runs",
 )
 

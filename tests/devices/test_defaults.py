@@ -3,7 +3,7 @@
 import pytest
 
 from manyhands.errors import InvalidPlan
-from manyhands.plan import Plan, PlanEnvironment, resolve
+from manyhands.training.plan import Plan, PlanEnvironment, resolve
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
-from manyhands.engines import compiled, cuda_graph
+from manyhands.engine import compiled, cuda_graph
 from manyhands.errors import BadInput, ManyhandsError
 from tests.devices.fake_graphs import GRAPHS
 from tests.devices.runs import assert_same_model, cases, layers, normed, stand_in_only, train, train_and_resume

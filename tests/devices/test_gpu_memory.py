@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import manyhands as mh
+from manyhands._internal.reports.terminal import render_text
 from manyhands.cli.documents.run_summary import build_predict_document
-from manyhands.reports.terminal import render_text
 from tests.devices.runs import make_task, train
 
 GPUS_NEEDED = 1

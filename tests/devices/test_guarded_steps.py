@@ -13,11 +13,11 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError, NonFiniteLoss
-from manyhands.interfaces import guard
-from manyhands.plan import PlanEnvironment, resolve
+from manyhands.parallel.interfaces import guard
 from manyhands.training import nonfinite
 from manyhands.training.checkpoints.checkpoint import load_newest
 from manyhands.training.gpu import deferred_losses
+from manyhands.training.plan import PlanEnvironment, resolve
 from tests.devices.runs import assert_same_model, cases, layers, normed, train, train_and_resume
 
 GPUS_NEEDED = 1

@@ -9,7 +9,7 @@ from torch import nn
 import manyhands as mh
 from manyhands.api.trials import trial_run
 from manyhands.errors import ManyhandsError
-from manyhands.strategies import strategies
+from manyhands.parallel.strategies import strategies
 from tests.devices.fake_cuda import GPUS
 from tests.devices.runs import (
     assert_same_model,
@@ -21,7 +21,7 @@ from tests.devices.runs import (
     train,
     train_and_resume,
 )
-from tests.user_loop.running import warnings_logged
+from tests.scripts.user_loop.running import warnings_logged
 
 GPUS_NEEDED = 1
 

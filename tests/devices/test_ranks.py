@@ -103,7 +103,7 @@ def test_a_worker_keeps_its_gpu_when_another_is_lost(gpus):
 
 
 def verify_launched(member, folder):
-    from manyhands.diagnostics.verify import verify
+    from manyhands.cli.diagnostics.verify import verify
 
     as_launched(member, folder)
     if (verdict := verify()) is not None:

@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 
 import manyhands as mh
-from manyhands.prediction.search import race
+from manyhands.planning.prediction.search import race
 from tests.devices.runs import assert_same_model, cases, make_task, normed, train, train_and_resume, wide
 from tests.devices.test_guarded_steps import assert_fails_as_on_the_cpu, loader
 from tests.devices.test_ranks import as_launched, on_ranks

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
-from manyhands.data.pixels import ByteImages
-from manyhands.models import host_copies
+from manyhands.tasks.data.pixels import ByteImages
+from manyhands.tasks.models import host_copies
 from manyhands.training.gpu import deferred_losses
 from manyhands.training.logging import step_log
 from manyhands.training.sampling import to_gpu

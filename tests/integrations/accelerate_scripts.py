@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from manyhands.errors import BadInput
 from manyhands.integrations.accelerate import Accelerator
-from tests.user_loop.running import NoWorker, network, samples, weights
+from tests.scripts.user_loop.running import NoWorker, network, samples, weights
 
 
 class Stream(IterableDataset):

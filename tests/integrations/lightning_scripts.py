@@ -17,7 +17,7 @@ from torchmetrics import SumMetric
 
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning import ManyhandsFabricStrategy, ManyhandsStrategy
-from tests.user_loop.running import NoWorker, network, samples, weights
+from tests.scripts.user_loop.running import NoWorker, network, samples, weights
 from tests.waiting import perturb_order
 
 

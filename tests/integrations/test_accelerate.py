@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from tests.user_loop.launching import RUN
-from tests.user_loop.running import NoWorker, assert_all_equal, fresh, on_workers, unexpected, warnings_logged
+from tests.scripts.user_loop.launching import RUN
+from tests.scripts.user_loop.running import NoWorker, assert_all_equal, fresh, on_workers, unexpected, warnings_logged
 
 pytestmark = [
     pytest.mark.slow,

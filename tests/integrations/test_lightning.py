@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from manyhands.errors import WorkerFailed
-from tests.user_loop.running import NoWorker, assert_all_equal, fresh, on_workers, unexpected, warnings_logged
+from tests.scripts.user_loop.running import NoWorker, assert_all_equal, fresh, on_workers, unexpected, warnings_logged
 
 pytestmark = [
     pytest.mark.slow,

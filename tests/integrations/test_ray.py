@@ -16,7 +16,7 @@ import torch
 import manyhands as mh
 from manyhands.errors import BadInput, WorkerFailed
 from tests import guards
-from tests.user_loop.running import assert_all_equal, epochs, fresh, one_step, plain, usual, weights
+from tests.scripts.user_loop.running import assert_all_equal, epochs, fresh, one_step, plain, usual, weights
 from tests.waiting import wait_until
 
 pytestmark = [

@@ -10,7 +10,7 @@ import shutil
 import pytest
 import torch
 
-from tests.hosts.network import Network
+from tests.launch.hosts.network import Network
 
 pytestmark = [
     pytest.mark.slow,

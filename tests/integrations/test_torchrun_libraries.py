@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 
 from tests.integrations import torchrun_scripts
-from tests.user_loop.launching import PATIENCE_S, RUN
+from tests.scripts.user_loop.launching import PATIENCE_S, RUN
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, Subset, default_collate
 
 import manyhands as mh
-from tests.engines.tape.programs import needs_library
+from tests.engine.tape.programs import needs_library
 
 pytestmark = [needs_library, pytest.mark.e2e("torchvision")]
 

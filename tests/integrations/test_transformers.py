@@ -11,9 +11,9 @@ from safetensors.torch import load_file
 
 from manyhands._internal.registry import import_object
 from manyhands.errors import OutOfStep
+from manyhands.scripts.user_loop.join import script_context
 from manyhands.testing import run_ranks
-from manyhands.user_loop.join import script_context
-from tests.user_loop.running import assert_all_equal, fresh
+from tests.scripts.user_loop.running import assert_all_equal, fresh
 
 pytestmark = [
     pytest.mark.slow,

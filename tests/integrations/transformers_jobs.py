@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.integrations import transformers as ours
-from tests.user_loop.running import NoWorker, unexpected, warnings_logged, weights
+from tests.scripts.user_loop.running import NoWorker, unexpected, warnings_logged, weights
 
 transformers.logging.disable_progress_bar()  # whose lock would stay in /dev/shm as long as the worker
 

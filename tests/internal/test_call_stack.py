@@ -22,7 +22,7 @@ from manyhands._internal.call_stack import CodeOwner, find_owner, find_user_fram
         ("timm", r"C:\Python\Lib\site-packages\timm\__init__.py", CodeOwner.LIBRARY),
         ("torch.nn", "/src/pytorch/torch/nn/__init__.py", CodeOwner.TORCH),
         ("__main__", call_stack.__file__, CodeOwner.MANYHANDS),
-        ("manyhands.task", "<string>", CodeOwner.MANYHANDS),
+        ("manyhands.training.task", "<string>", CodeOwner.MANYHANDS),
         ("json", json.__file__, CodeOwner.PYTHON),
         ("runpy", "<frozen runpy>", CodeOwner.PYTHON),
     ],

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from manyhands import cluster
 from manyhands._internal import files
 from manyhands.errors import BadInput
-from manyhands.studies.lookup import find_study
+from manyhands.planning import cluster
+from manyhands.research.studies.lookup import find_study
 
 TEXT = 'name = "Grüße"\n[task]\nseed = 1\n'
 

@@ -2,15 +2,16 @@
 
 import importlib
 import pickle
+import runpy
 import subprocess
 import sys
 
 import pytest
 import torch
 
-from manyhands._internal.moved import MOVED, MovedFinder
+from manyhands._internal.moved import MOVED, MovedFinder, update_paths
 from manyhands._internal.registry import import_object
-from manyhands.interfaces import slice_samples
+from manyhands.parallel.interfaces import slice_samples
 
 FILES = {
     "__init__.py": "",
@@ -102,6 +103,24 @@ def test_moved_module_is_still_an_attribute_of_its_package(shop):
     assert shop.verbs.helpers is importlib.import_module("shop.tools")
 
 
+def test_moved_module_runs_as_a_program(shop, tmp_path):
+    (tmp_path / "shop" / "tools.py").write_text("name = __name__")
+    assert runpy.run_module("shop.verbs.helpers", run_name="__main__")["name"] == "__main__"
+
+
+@pytest.mark.parametrize(
+    ("stored", "expected"),
+    [
+        ("manyhands.optim.muon.Muon with momentum", "manyhands.tasks.optim.muon.Muon with momentum"),
+        ("manyhands.optim.schedules:cosine(a=1)", "manyhands.tasks.optim.schedules:cosine(a=1)"),
+        ("manyhands.tasks.optim.muon.Muon", "manyhands.tasks.optim.muon.Muon"),
+        ("my.manyhands.optim.Own", "my.manyhands.optim.Own"),
+    ],
+)
+def test_stored_text_gets_todays_paths(stored, expected):
+    assert update_paths(stored) == expected
+
+
 #: Importing the first starts a fork server's work; the others need an optional package.
 NOT_IMPORTED = ("preload", "manyhands.integrations.", "recurrent_kernels", "transports.mpi.")
 
@@ -129,7 +148,7 @@ def test_imports_of_the_first_manual_work(path):
 
 
 def test_importing_the_package_loads_no_moved_module():
-    code = "import sys, manyhands; assert not {'torch', 'manyhands.prediction'} & set(sys.modules)"
+    code = "import sys, manyhands; assert not {'torch', 'manyhands.planning'} & set(sys.modules)"
     code += "; import manyhands.modelling; assert manyhands.modelling is manyhands.prediction"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=30)
 

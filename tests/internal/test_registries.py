@@ -14,22 +14,22 @@ import pytest
 import manyhands
 from manyhands._internal.registry import Registry
 from manyhands.communication.transport import Transport
-from manyhands.interfaces import Strategy
-from manyhands.parallelism import cut_strategies
-from manyhands.strategies import strategies
+from manyhands.parallel.interfaces import Strategy
+from manyhands.parallel.partitions import cut_strategies
+from manyhands.parallel.strategies import strategies
 
 #: Which package keeps its table of contents under which name.
 CATALOGUES = {
     "manyhands.communication.transports": "transports",
-    "manyhands.cluster": "clusters",
+    "manyhands.planning.cluster": "clusters",
     "manyhands.communication.compression": "compressors",
-    "manyhands.models": "models",
-    "manyhands.optim": "optimizer_classes",
-    "manyhands.data": "datasets",
-    "manyhands.strategies": "strategies",
-    "manyhands.strategies.robust": "aggregations",
-    "manyhands.parallelism": "partitions",
-    "manyhands.literature.formulas": "formulas",
+    "manyhands.tasks.models": "models",
+    "manyhands.tasks.optim": "optimizer_classes",
+    "manyhands.tasks.data": "datasets",
+    "manyhands.parallel.strategies": "strategies",
+    "manyhands.parallel.strategies.robust": "aggregations",
+    "manyhands.parallel.partitions": "partitions",
+    "manyhands.research.literature.formulas": "formulas",
 }
 MODULES = [m.name for m in pkgutil.walk_packages(manyhands.__path__, "manyhands.")]
 PACKAGES = [m.name for m in pkgutil.walk_packages(manyhands.__path__, "manyhands.") if m.ispkg]

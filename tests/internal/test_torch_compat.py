@@ -36,10 +36,10 @@ from manyhands._internal import torch_compat
 from manyhands._internal.tensor_rows import wrap_collation
 from manyhands._internal.torch_lookup import lookups
 from manyhands._internal.torch_patches import patch_torch
-from manyhands.engines.tape.defer import placeholders
-from manyhands.engines.tape.ir.memory import make_untracked_alias
-from manyhands.engines.tape.ir.sizes import SizeSpace
-from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
+from manyhands.engine.tape.defer import placeholders
+from manyhands.engine.tape.ir.memory import make_untracked_alias
+from manyhands.engine.tape.ir.sizes import SizeSpace
+from manyhands.engine.tape.trace.symbolic import SymbolicRecorder
 from tests.torch_versions import IS_OLD_TORCH, needs_torchscript
 
 PACKAGE = Path(__file__).parents[2] / "src" / "manyhands"
@@ -1074,7 +1074,7 @@ def test_a_lazily_disabled_function_calls_its_excluded_form():
 @pytest.mark.slow
 def test_the_public_modules_that_the_compiler_imports_are_listed():
     script = f"""
-import sys, manyhands.engines.acceleration
+import sys, manyhands.engine.acceleration
 before = set(sys.modules)
 import {compat.COMPILER_MODULE}
 print(*(x for x in sys.modules.keys() - before if x.startswith("torch.") and x.rpartition(".")[0] in before))
@@ -1088,9 +1088,9 @@ def test_compiler_is_loaded_only_on_demand():
     script = """
 import sys, torch
 from manyhands._internal.torch_compat import compiler as compat
-from manyhands.engines.tape.ir.sizes import SizeSpace
-from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
-from manyhands.engines.tape.defer import placeholders
+from manyhands.engine.tape.ir.sizes import SizeSpace
+from manyhands.engine.tape.trace.symbolic import SymbolicRecorder
+from manyhands.engine.tape.defer import placeholders
 from tests.torch_versions import needs_torchscript
 
 hidden = compat.disable_compiler_lazily(abs)
@@ -1381,10 +1381,10 @@ def test_every_name_has_a_test():
 
 #: Names that torch's objects have too, where they belong to something else: (file, name).
 NOT_TORCH = {
-    ("operators/tuning/cache.py", "_name"),  # ctypes.CDLL
+    ("engine/operators/tuning/cache.py", "_name"),  # ctypes.CDLL
     ("launch/hosts/remote/rank_starter.py", "_shutdown"),  # threading
     ("communication/transports/external.py", "_world"),  # an attribute of our own
-    ("simulation/sized/tensors.py", "_base"),  # a slot of our own
+    ("planning/simulation/sized/tensors.py", "_base"),  # a slot of our own
 }
 
 

@@ -15,7 +15,7 @@ print(fork_server.server._forkserver_pid)
 """
 OPTIMIZER = """
 import sys, torch
-from manyhands.models import optimizers
+from manyhands.tasks.models import optimizers
 parameters = [torch.nn.Parameter(torch.ones(3))]
 made = optimizers.build("{}", parameters)
 assert "torch._dynamo" not in sys.modules, "loaded"

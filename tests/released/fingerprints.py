@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from manyhands._internal.moved import update_paths
+
 SCHEDULING_MARK = re.compile(r"pytest\.mark\.(timeout|slow|wide|covering|e2e|measures)\b")
 #: The key of a module's statements that concern all of it: its marks, its hooks, and those that bind no name.
 ALWAYS = ""
@@ -92,7 +94,14 @@ def read_reached_code(root, path, test, fixtures):
 @functools.cache
 def describe_name(root, path, name):
     """Return the code of each statement that binds a name in a module, with the files and names that it may use."""
-    return [(ast.unparse(node), list(iter_uses(root, path, node))) for node in index_module(path).get(name, ())]
+    return [(format_code(node), list(iter_uses(root, path, node))) for node in index_module(path).get(name, ())]
+
+
+def format_code(node):
+    """Return a statement in a form that stays the same when a module moves. The tests' own code is hashed anyway."""
+    text = ast.unparse(node)
+    text = re.sub(r"\bfrom ([\w.]+) import (\w+)(?: as (\w+))?", lambda m: f"{m[3] or m[2]} = {m[1]}.{m[2]}", text)
+    return re.sub(r"\btests(?:\.(\w+))+", r"tests.\1", update_paths(text))
 
 
 def iter_uses(root, path, statement):

@@ -14,22 +14,22 @@ ROOT = Path(__file__).parents[2]
 #: Dependencies that are missing here have the release of constraints.txt as their bound, which the other targets use.
 TESTS = {
     "torch": "tests/systems/test_checkout.py",
-    "numpy": "tests/data/test_digits_and_synthetic.py",
+    "numpy": "tests/tasks/data/test_digits_and_synthetic.py",
     "safetensors": "tests/training/test_checkpoint.py::test_a_checkpoint_round_trips",
-    "rich": "tests/training/test_progress.py tests/reports/test_study_table.py",
-    "jinja2": "tests/studies/test_report_page.py::test_every_string_is_escaped",
-    "matplotlib": "tests/reports/test_charts.py::test_each_kind_of_chart_is_small_and_the_same_every_time "
+    "rich": "tests/training/test_progress.py tests/internal/reports/test_study_table.py",
+    "jinja2": "tests/research/studies/test_report_page.py::test_every_string_is_escaped",
+    "matplotlib": "tests/internal/reports/test_charts.py::test_each_kind_of_chart_is_small_and_the_same_every_time "
     "tests/training/test_outline.py::test_outline_works_from_the_command_line",
-    "tomli-w": "tests/cluster/test_cluster.py",
+    "tomli-w": "tests/planning/cluster/test_cluster.py",
     "jaxtyping": "tests/communication/test_graphs.py",
-    "greenlet": "tests/user_loop/test_losses.py",
+    "greenlet": "tests/scripts/user_loop/test_losses.py",
     "shtab": "tests/cli/test_help.py",
-    "charset-normalizer": "tests/data/test_table_files.py",
+    "charset-normalizer": "tests/tasks/data/test_table_files.py",
     "mpi4py": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "mpich": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "tensorboard": "tests/training/test_metrics.py::test_tensorboard_is_not_written_at_every_step",
-    "pyarrow": "tests/reports/test_export.py tests/data/test_table_files.py",
-    "psutil": "tests/sweeps/test_command.py::test_youngest_trial_waits_when_memory_runs_out",
+    "pyarrow": "tests/internal/reports/test_export.py tests/tasks/data/test_table_files.py",
+    "psutil": "tests/scripts/sweeps/test_command.py::test_youngest_trial_waits_when_memory_runs_out",
     "wandb": "tests/training/test_trackers.py",
     "mlflow-skinny": "tests/training/test_trackers.py",
     "hatchling": "",  # builds the package when it is installed

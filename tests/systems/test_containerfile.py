@@ -7,7 +7,7 @@ import tomllib
 
 from packaging.specifiers import SpecifierSet
 
-from manyhands.studies.runner.rounds import DEFAULT_OUTPUT_DIR
+from manyhands.research.studies.runner.rounds import DEFAULT_OUTPUT_DIR
 from tests.systems.lowest import ROOT
 
 TEXT, MAKEFILE = (ROOT / "Containerfile").read_text(), (ROOT / "Makefile").read_text()

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from torch import nn
 
-from manyhands.operators.common.user_code import find_user_method
+from manyhands.engine.operators.common.user_code import find_user_method
 
 DEADLINE_S = 300
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3 * DEADLINE_S)]

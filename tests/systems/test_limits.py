@@ -12,12 +12,12 @@ import torch
 
 import manyhands as mh
 from manyhands._internal.host import futex, quota, socket_paths
+from manyhands.cli.diagnostics import doctor
 from manyhands.communication import get_transport
 from manyhands.communication.transports.mpi.window_capacity import WindowRequest, check_capacity
-from manyhands.diagnostics import doctor
 from manyhands.errors import BadInput
-from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.launch.worker_group import start_worker_group
+from manyhands.training.machine_facts import collect_machine_environment
 
 MB = 10**6
 needs_mpi = pytest.mark.skipif(get_transport("mpi").get_unavailable_reason() is not None, reason="needs MPI")
@@ -138,7 +138,7 @@ def test_without_memfd_gloo_trains_and_shared_is_rejected(memfd_refused, caplog)
 
 
 EVERY_TRANSPORT = """
-from manyhands.studies import doctor
+from manyhands.research.studies import doctor
 failed = [finding for finding in doctor.examine().sections["transports"] if finding.ok is False]
 assert not failed, failed
 """

@@ -13,12 +13,12 @@ import torch
 
 from manyhands import testing
 from manyhands._internal.host import futex, process_memory, system
-from manyhands.diagnostics import doctor
+from manyhands.cli.diagnostics import doctor
+from manyhands.engine.operators.bindings import library
 from manyhands.errors import BadInput
 from manyhands.launch.smoke_job import SUM_RANKS
 from manyhands.launch.worker_group import start_worker_group
-from manyhands.operators.bindings import library
-from manyhands.replica.flat_model import FlatModel
+from manyhands.parallel.replica.flat_model import FlatModel
 from tests.systems.pretending import make_environment
 from tests.waiting import HANG_GUARD_S
 

@@ -13,12 +13,12 @@ import torch
 
 import manyhands as mh
 from manyhands._internal.host import system
-from manyhands.engines.tape.compile.arena import HUGE_PAGE_B, Arena
+from manyhands.engine.tape.compile.arena import HUGE_PAGE_B, Arena
 from manyhands.errors import BadInput
-from manyhands.studies.runner.single_run import RunFolder
+from manyhands.research.studies.runner.single_run import RunFolder
+from manyhands.scripts.user_loop.checkpoints import keep_earlier
 from manyhands.training.checkpoints.final_weights import map_final_weights
 from manyhands.training.results import WeightFiles
-from manyhands.user_loop.checkpoints import keep_earlier
 
 
 @pytest.mark.parametrize("senders", [[], [0], [99], [3, 59, 60, 64]])

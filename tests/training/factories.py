@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from manyhands.data import Arrays, Splits
+from manyhands.tasks.data import Arrays, Splits
 from tests import guards
 from tests.waiting import hang, wait_until
 

@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 import manyhands as mh
 from manyhands.api.plans import deferred_model
-from manyhands.models.weights import load_weights
+from manyhands.tasks.models.weights import load_weights
 
 WIDTH = 1024
 OPTIMIZER = "sgd(lr=0.001, momentum=0.9)"

@@ -10,8 +10,8 @@ from torch.nn import functional as F
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import manyhands as mh
-from manyhands.data import Arrays, Splits
 from manyhands.errors import BadInput
+from manyhands.tasks.data import Arrays, Splits
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.sampling.sampler import Sampler
 

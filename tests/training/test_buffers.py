@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.data import Arrays, Splits
+from manyhands.tasks.data import Arrays, Splits
 from tests.training import factories
 
 PLACES = [

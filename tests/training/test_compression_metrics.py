@@ -5,9 +5,9 @@ import json
 import pytest
 
 import manyhands as mh
+from manyhands._internal.reports.terminal import render_text
 from manyhands.cli.documents.run_summary import build_train_document
 from manyhands.communication.compression.common.meter import FIRST_MEASURED
-from manyhands.reports.terminal import render_text
 from manyhands.training.logging import step_log
 from manyhands.training.logging.run_log import METRICS, read_summary
 

@@ -111,7 +111,7 @@ def test_inaccessible_folder_is_rejected(tmp_path, monkeypatch, resume):
 
 
 def test_inaccessible_study_folder_is_rejected(tmp_path, monkeypatch):
-    from manyhands.studies import store
+    from manyhands.research.studies import store
 
     def closed(path):
         raise PermissionError(errno.EACCES, "Permission denied", str(path))

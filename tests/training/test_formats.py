@@ -14,9 +14,9 @@ from manyhands import cli
 from manyhands.cli import options
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.communication.compression.random_k import RandomK
-from manyhands.models.architectures.perceptron import perceptron
-from manyhands.plan.defaults import ROLES, OptionKey, fill_defaults, iter_options, parse_defaults
+from manyhands.tasks.models.architectures.perceptron import perceptron
 from manyhands.training.checkpoints import checkpoint, migrations
+from manyhands.training.plan.defaults import ROLES, OptionKey, fill_defaults, iter_options, parse_defaults
 
 #: The plan's field, its text in a run of format 1, and what that meant.
 FORMAT_1 = [
@@ -187,7 +187,7 @@ def test_only_options_that_are_left_out_are_filled_in(role, text, filled):
     assert fill_defaults({role: text}, migrations.OLDER_DEFAULTS[1]) == {role: filled}
 
 
-@pytest.mark.parametrize("engine", ["eager", "tests.prediction.fakes:Alike"])
+@pytest.mark.parametrize("engine", ["eager", "tests.planning.prediction.fakes:Alike"])
 def test_run_resumes_on_the_engine_that_auto_chose(tmp_path, engine):
     train(1, {"engine": engine}, out=tmp_path)
     tables = read_plan(tmp_path)

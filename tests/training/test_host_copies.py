@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.errors import DamagedFile, ManyhandsError
-from manyhands.interfaces import Block
+from manyhands.parallel.interfaces import Block
 from manyhands.training.checkpoints import byte_stream, checkpoint, copies, newest
 from manyhands.training.checkpoints.host_folders import observe_folders
 from manyhands.training.checkpoints.parts import PartWriter

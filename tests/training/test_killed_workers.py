@@ -18,9 +18,9 @@ from manyhands.communication.transports.shared.communicator import SharedCommuni
 from manyhands.communication.transports.shared.mailbox import Mailbox
 from manyhands.errors import DeadlineExceeded, NonFiniteLoss, PeerLost, WorkerFailed
 from manyhands.launch.worker_group import start_worker_group
-from manyhands.strategies.gossip import Gossip, remove_lost_shares
-from manyhands.strategies.parameter_server.requests import PAYLOAD_TAG
-from manyhands.strategies.push_sum import PushSum, count_kept_shares
+from manyhands.parallel.strategies.gossip import Gossip, remove_lost_shares
+from manyhands.parallel.strategies.parameter_server.requests import PAYLOAD_TAG
+from manyhands.parallel.strategies.push_sum import PushSum, count_kept_shares
 from manyhands.training.checkpoints import checkpoint
 from tests.training.worker_deaths import Doomed, events
 from tests.waiting import UNREACHABLE_TIMEOUT_S, perturb_order

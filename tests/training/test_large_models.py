@@ -14,7 +14,7 @@ from safetensors.torch import load_model, save_file
 
 import manyhands as mh
 from manyhands.api.plans import deferred_model
-from manyhands.interfaces import Block
+from manyhands.parallel.interfaces import Block
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint, parts
 from manyhands.training.checkpoints.parts import PartWriter, TensorPart

@@ -81,7 +81,7 @@ def test_live_model_trains_like_its_factory(transport):
 
 
 def test_live_object_ids_are_never_reused():
-    from manyhands.prediction.profiles.cache import get_unique_id
+    from manyhands.planning.prediction.profiles.cache import get_unique_id
 
     numbers = set()
     for _ in range(20):  # each partial may have the last one's address

@@ -27,9 +27,9 @@ from torch.utils.data import (
 
 import manyhands as mh
 from manyhands import api
-from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
+from manyhands.tasks.data.stream import SampleStream
 
 N = 30
 X = torch.randn(N, 4, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
@@ -354,6 +354,6 @@ def test_virtual_workers_require_indexed_samples():
 
 
 def test_endless_test_set_is_rejected(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("manyhands.data.stream.MAX_TEST_SAMPLES", 20)
+    monkeypatch.setattr("manyhands.tasks.data.stream.MAX_TEST_SAMPLES", 20)
     with pytest.raises(BadInput, match="has more than 20"):
         SampleStream(Numbers()).read_test_set()

@@ -10,7 +10,7 @@ import torch
 
 from manyhands._internal.host import process_memory
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.data.dataset import Arrays
+from manyhands.tasks.data.dataset import Arrays
 from manyhands.training.evaluation.evaluator import choose_chunk_size, evaluate
 from manyhands.training.sampling.sampler import Sampler
 

@@ -11,9 +11,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from manyhands._internal.records import format_json
 from manyhands.errors import BadInput
 from manyhands.training.logging import run_log
-from manyhands.training.logging.run_log import MetricsLog, drop_lines_after, format_json, write_summary
+from manyhands.training.logging.run_log import MetricsLog, drop_lines_after, write_summary
 
 
 def lines(path):

@@ -10,7 +10,7 @@ import pytest
 
 import manyhands as mh
 from manyhands import api
-from manyhands.reports.plan_picture import render_plan_svg
+from manyhands.cli.plan_picture import render_plan_svg
 
 TASK = mh.Task(model="perceptron(hidden=(12, 10))", data="digits", steps=4, batch_size=24, optimizer="adam")
 PLANS = {

@@ -8,10 +8,10 @@ from torch import nn
 
 import manyhands as mh
 from manyhands import cli
+from manyhands._internal.reports.terminal import render_text
 from manyhands.cli.documents.run_summary import build_train_document
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss
-from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE, SMALL_SHARDS_NOTE
-from manyhands.reports.terminal import render_text
+from manyhands.planning.prediction.auto.engine_choice import NO_LIBRARY_NOTE, SMALL_SHARDS_NOTE
 from manyhands.training.checkpoints import checkpoint
 
 MODEL = "perceptron(hidden=(12, 10))"

@@ -14,8 +14,8 @@ import pytest
 import torch
 from torch.utils.data import IterableDataset, Subset, TensorDataset
 
-from manyhands.data.dataset import Arrays, CollatedDataset
 from manyhands.errors import BadInput
+from manyhands.tasks.data.dataset import Arrays, CollatedDataset
 from manyhands.testing import run_ranks
 from manyhands.training.rank_checks.isolated_read import collect_in_child
 from manyhands.training.rank_checks.samples import find_data_difference

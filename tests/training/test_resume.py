@@ -12,10 +12,10 @@ import pytest
 import torch
 
 import manyhands as mh
-from manyhands.data import Arrays, Splits
+from manyhands.engine.operators.bindings import library
 from manyhands.errors import BadInput, DamagedFile, InvalidPlan
-from manyhands.operators.bindings import library
-from manyhands.strategies import strategies
+from manyhands.parallel.strategies import strategies
+from manyhands.tasks.data import Arrays, Splits
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint
 from tests.training import factories

@@ -5,7 +5,7 @@ import torch
 
 import manyhands as mh
 from manyhands import api
-from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE
+from manyhands.planning.prediction.auto.engine_choice import NO_LIBRARY_NOTE
 from manyhands.training.checkpoints import checkpoint
 
 HERE = "tests.training.factories"

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, Dataset
 import manyhands as mh
 from manyhands import cli
 from manyhands.errors import BadInput
-from manyhands.plan import PlanEnvironment, resolve
+from manyhands.training.plan import PlanEnvironment, resolve
 from manyhands.training.sampling.auto_shares import SpeedComparison, rebalance_weights
 from manyhands.training.sampling.proportions import Proportions, apportion
 from manyhands.training.sampling.sampler import Sampler
@@ -292,7 +292,7 @@ class UnevenHosts(UnevenSpeed):
 def test_unequal_hosts_get_unequal_shares_unless_that_changes_what_is_learned(normalizes, tmp_path, monkeypatch):
     what = task(model=partial(UnevenHosts, normalizes), steps=30)
     expected = train(what, transport="shared") if normalizes else train(what, workers=1)
-    monkeypatch.setattr("manyhands.plan.validation.choose_shares", lambda plan, *_: plan.shares)
+    monkeypatch.setattr("manyhands.training.plan.validation.choose_shares", lambda plan, *_: plan.shares)
     state = train(what, tmp_path, shares="hosts", transport="shared")
     torch.testing.assert_close(state, expected, rtol=0, atol=0 if normalizes else 1e-12)
     assert changes(tmp_path) == ([] if normalizes else [[9, 3]])

@@ -15,11 +15,11 @@ import pytest
 import torch
 
 import manyhands as mh
+from manyhands.cli.watch.snapshot import read_snapshot
 from manyhands.communication.transports.mpi import Mpi
 from manyhands.communication.transports.mpi.launcher import find_mpiexec
 from manyhands.communication.transports.torch_distributed.store_board import StoreRelay
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.reports.watch.snapshot import read_snapshot
 from manyhands.training.logging import status
 from manyhands.training.logging.status_files import (
     AttemptRecord,
@@ -206,7 +206,7 @@ from pathlib import Path
 import torch
 import manyhands as mh
 from manyhands.launch.environment import detect_launcher
-from manyhands.reports.watch.snapshot import read_snapshot
+from manyhands.cli.watch.snapshot import read_snapshot
 from tests.waiting import wait_until
 
 top, rank = Path(sys.argv[1]), detect_launcher().rank

@@ -3,7 +3,7 @@
 import pytest
 
 import manyhands as mh
-from manyhands.interfaces import Spread
+from manyhands.parallel.interfaces import Spread
 from manyhands.training.logging.step_timer import StepTimer
 
 #: What the steps of each rank are said to take.

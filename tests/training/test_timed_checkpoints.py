@@ -11,7 +11,7 @@ import torch
 import manyhands as mh
 from manyhands import cli
 from manyhands.errors import BadInput, InvalidPlan
-from manyhands.strategies import strategies
+from manyhands.parallel.strategies import strategies
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.checkpoints.interval import CheckpointTimer, parse_interval_s
 from manyhands.training.loop import TrainingLoop

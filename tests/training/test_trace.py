@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 import manyhands as mh
 from manyhands.communication.counting import CommContext
 from manyhands.errors import BadInput
-from manyhands.parallelism.pipeline.scheduling.one_f_one_b import one_f_one_b
+from manyhands.parallel.partitions.pipeline.scheduling.one_f_one_b import one_f_one_b
 from manyhands.training.logging.trace_recorder import TraceRecorder, _TracingCounters, flatten_spans
 
 KINDS = {"compute", "update", "fetch", "communicate", "wait", "strategy", "evaluate", "checkpoint"}

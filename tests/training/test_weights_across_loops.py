@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 import manyhands as mh
 from manyhands.errors import BadInput
-from tests.user_loop.running import network, on_workers, one_step, usual, warnings_logged, weights
+from tests.scripts.user_loop.running import network, on_workers, one_step, usual, warnings_logged, weights
 
 ONE_WORKER = mh.Plan(workers=1, engine="eager", fetchers=0)
 INPUTS = torch.linspace(-1, 1, 96, dtype=torch.float32).view(12, 8).sin()

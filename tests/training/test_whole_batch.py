@@ -10,9 +10,9 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
+from manyhands.engine.operators.bindings import library
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError
-from manyhands.operators.bindings import library
-from manyhands.plan import PlanEnvironment, resolve
+from manyhands.training.plan import PlanEnvironment, resolve
 from manyhands.training.sampling.sampler import make_permutation
 from tests.training import factories
 

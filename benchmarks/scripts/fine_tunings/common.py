@@ -8,7 +8,7 @@ STEPS = 200
 #: About the mean length of a speech.
 FIXED_TOKENS = 40
 # In another process, since plain PyTorch must not import manyhands.
-_PRINT_PLAYS = "from manyhands.data.built_in.tinyshakespeare import read_plays as r; print(r()[0].decode())"
+_PRINT_PLAYS = "from manyhands.tasks.data.built_in.tinyshakespeare import read_plays as r; print(r()[0].decode())"
 
 
 def read_plays():

@@ -6,10 +6,11 @@ An old path gives the very same module or object as the new one, and imports it 
 import importlib
 import importlib.util
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 
@@ -88,6 +89,14 @@ class MovedFinder:
             module.__class__ = PatchedModule
 
 
+FINDER = MovedFinder(MOVED)
+
+
+def update_paths(text: str) -> str:
+    """Return a stored text, such as the name of an optimizer's class, with today's paths of our modules."""
+    return re.sub(r"(?<![\w.])manyhands(\.\w+)+", lambda path: FINDER.resolve(path[0]), text)
+
+
 def _has_alias(module: ModuleType, last_part: str) -> bool:
     paths = [path for path, loaded in sys.modules.copy().items() if loaded is module and path != module.__name__]
     return any(path.endswith(f".{last_part}") for path in paths)
@@ -102,6 +111,11 @@ class _AliasLoader:
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
+
+    def get_code(self, name: str) -> CodeType:
+        # For `python -m`, as in the script of a job that waits in Slurm's queue.
+        code: CodeType = importlib.util.find_spec(self._current).loader.get_code(self._current)  # type: ignore[union-attr]
+        return code
 
     def exec_module(self, placeholder: ModuleType) -> None:
         # An import returns whatever `sys.modules` holds afterwards.

@@ -44,7 +44,7 @@ _GLOBAL_GENERATORS = (torch.default_generator, random.random.__self__, np.random
 #: Objects from these modules are shared, since nothing would serve a copy of a queue, a pool or a running worker.
 _SHARED_MODULES = re.compile(
     r"(threading|queue|concurrent|multiprocessing|asyncio|logging|tempfile"
-    r"|manyhands\.(communication|interfaces\.replica|user_loop|engines\.acceleration))\b"
+    r"|manyhands\.(communication|parallel\.interfaces\.replica|scripts\.user_loop|engine\.acceleration))\b"
 )
 #: How many containers and objects may lie between a function and the model. Decorators do not count.
 _MAX_DEPTH = 3

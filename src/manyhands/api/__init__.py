@@ -8,7 +8,8 @@
     calibrate   measure this machine for predictions
     outline     resolve a plan without starting it (`outline_plan`)
 
-The packages `tasks`, `plans`, `runs` and `trials` hold the stages that they share.
+The packages `tasks`, `plans`, `runs` and `trials` hold the stages that they share. `trained` uses the model of a
+finished run. This package may import `planning` and all that lies below it.
 
 In this package a name such as ``train`` is the function, not the module
 of that name: all modules are imported here, so no later import replaces a function.

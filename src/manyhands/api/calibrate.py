@@ -13,7 +13,7 @@ from manyhands.api.plans.host_plans import is_launched
 from manyhands.errors import BadInput
 
 if TYPE_CHECKING:
-    from manyhands.prediction.calibration import Calibration
+    from manyhands.planning.prediction.calibration import Calibration
 
 #: Where a calibration of several hosts goes by default; the cache is for this machine's own.
 HOSTS_FILE = "cluster.toml"
@@ -46,7 +46,7 @@ def calibrate(
         return _calibrate_hosts(out, transports)
     from rich.console import Console
 
-    from manyhands.prediction import calibration
+    from manyhands.planning.prediction import calibration
 
     console = Console(stderr=True) if progress else None
     return calibration.calibrate(out=out, quick=quick, wanted=transports, console=console)
@@ -56,11 +56,11 @@ def _calibrate_hosts(out: str | os.PathLike[str] | None, transports: Sequence[st
     """Measure the launcher's hosts and links, and write their cluster file on rank 0. Collective."""
     from manyhands.api.trials.host_survey import join_hosts
     from manyhands.communication.hosts import gather_hosts
-    from manyhands.launch.machine_facts import collect_machine_environment, equalize_threads
-    from manyhands.plan import Plan, resolve
-    from manyhands.prediction.calibration import Calibration, cache
-    from manyhands.prediction.hosts.measurement import measure_cluster
+    from manyhands.planning.prediction.calibration import Calibration, cache
+    from manyhands.planning.prediction.hosts.measurement import measure_cluster
     from manyhands.training.json_collectives import decide_on_rank_zero
+    from manyhands.training.machine_facts import collect_machine_environment, equalize_threads
+    from manyhands.training.plan import Plan, resolve
 
     path = Path(HOSTS_FILE if out is None else out)
 

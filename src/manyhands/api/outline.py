@@ -9,8 +9,8 @@ from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.errors import BadInput
-from manyhands.plan import Plan
-from manyhands.task import Task
+from manyhands.training.plan import Plan
+from manyhands.training.task import Task
 
 if TYPE_CHECKING:
     from manyhands.training.outline import Outline
@@ -25,7 +25,7 @@ def outline_plan(task: Task, plan: Plan | None = None, *, data_dir: str | os.Pat
 
     mh.api.outlined(mh.Task(model="cnn"), mh.Plan(mesh="pipeline=2")).parts[0].cut_B
     """
-    from manyhands.prediction.large.layout import PlanLayout, is_on_meta
+    from manyhands.planning.prediction.large.layout import PlanLayout, is_on_meta
     from manyhands.training.outline import build_outline
 
     decision = PlanResolver(task, plan or Plan(), starts=False)

@@ -17,14 +17,14 @@ from manyhands.api.plans.host_plans import (
 from manyhands.api.plans.resolve_plan import PlanResolver, load_prediction_cluster
 from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.errors import BadInput, UnknownName
-from manyhands.plan import Plan
-from manyhands.plan.shares import parse_proportions
-from manyhands.task import Task, check_is_task
+from manyhands.training.plan import Plan
+from manyhands.training.plan.shares import parse_proportions
+from manyhands.training.task import Task, check_is_task
 
 if TYPE_CHECKING:
-    from manyhands.cluster import Cluster
-    from manyhands.prediction.host_advice import HostAdvice
-    from manyhands.prediction.step_time import Prediction, Source
+    from manyhands.planning.cluster import Cluster
+    from manyhands.planning.prediction.host_advice import HostAdvice
+    from manyhands.planning.prediction.step_time import Prediction, Source
 
 
 @run_on_probe
@@ -62,11 +62,11 @@ def predict(
     Raises `BadInput` before anything is measured, and what `train` raises if the first steps fail.
     """
     from manyhands.api.trials import trial_run
-    from manyhands.prediction import step_time
-    from manyhands.prediction.context import PredictionContext
-    from manyhands.prediction.memory.capacity import find_memory_problem
-    from manyhands.prediction.memory.gpu import list_gpu_memory_notes
-    from manyhands.prediction.step_time.extrapolation import extrapolate_runs
+    from manyhands.planning.prediction import step_time
+    from manyhands.planning.prediction.context import PredictionContext
+    from manyhands.planning.prediction.memory.capacity import find_memory_problem
+    from manyhands.planning.prediction.memory.gpu import list_gpu_memory_notes
+    from manyhands.planning.prediction.step_time.extrapolation import extrapolate_runs
 
     check_is_task(task, "predict")
     if compute is not None and compute not in step_time.SOURCES:
@@ -109,9 +109,9 @@ def _predict_on_hosts(task: Task, plan: Plan, *, memory: bool, data_dir: str | o
     """Predict the plan on the launcher's hosts, and compare it with one machine. Collective."""
     from manyhands.api.search import search
     from manyhands.api.trials.host_survey import HostSurvey, join_hosts
-    from manyhands.prediction import step_time
-    from manyhands.prediction.hosts.choice import to_local_transport
-    from manyhands.prediction.search.ranking import Ranked
+    from manyhands.planning.prediction import step_time
+    from manyhands.planning.prediction.hosts.choice import to_local_transport
+    from manyhands.planning.prediction.search.ranking import Ranked
 
     start = time.perf_counter()
     decision = PlanResolver(task, plan, starts=False)

@@ -15,21 +15,21 @@ from manyhands.api.predict import predict
 from manyhands.api.simulate import DEFAULT_CLUSTER, simulate
 from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.errors import BadInput
-from manyhands.interfaces import Strategy
-from manyhands.optim import optimizers
-from manyhands.plan import Plan, ResolvedPlan, parse_strategy
-from manyhands.plan.engines import EAGER
-from manyhands.plan.shares import check_equal_shares
-from manyhands.simulation.scaling.result import Scaling, ScalingCurve, ScalingPoint, compute_steps_to_result
-from manyhands.simulation.scaling.sweep import list_doublings
-from manyhands.task import Task, format_spec
+from manyhands.parallel.interfaces import Strategy
+from manyhands.planning.simulation.scaling.result import Scaling, ScalingCurve, ScalingPoint, compute_steps_to_result
+from manyhands.planning.simulation.scaling.sweep import list_doublings
+from manyhands.tasks.optim import optimizers
+from manyhands.training.plan import Plan, ResolvedPlan, parse_strategy
+from manyhands.training.plan.engines import EAGER
+from manyhands.training.plan.shares import check_equal_shares
+from manyhands.training.task import Task, format_spec
 
 if TYPE_CHECKING:
-    from manyhands.cluster import Cluster
-    from manyhands.simulation.faults.failures import Failures
-    from manyhands.simulation.faults.stragglers import Stragglers
-    from manyhands.simulation.simulator import SimulationOptions
-    from manyhands.simulation.sized.run import SizedRun
+    from manyhands.planning.cluster import Cluster
+    from manyhands.planning.simulation.faults.failures import Failures
+    from manyhands.planning.simulation.faults.stragglers import Stragglers
+    from manyhands.planning.simulation.simulator import SimulationOptions
+    from manyhands.planning.simulation.sized.run import SizedRun
 
 #: The largest worker count in the default sweep.
 DEFAULT_MAX_WORKERS = 2**17
@@ -74,9 +74,9 @@ def scale(
     The others are as in `simulate`; failures count with their expected time. A run that cannot work is listed with its
     reason; if none can, the first reason is raised as `BadInput`.
     """
-    from manyhands.cluster import Cluster, load
-    from manyhands.simulation.faults.failures import parse_failures
-    from manyhands.simulation.simulator import SimulationOptions, parse_straggler_list
+    from manyhands.planning.cluster import Cluster, load
+    from manyhands.planning.simulation.faults.failures import parse_failures
+    from manyhands.planning.simulation.simulator import SimulationOptions, parse_straggler_list
 
     _check_arguments(task, workers, critical_batch=critical_batch, price=price_per_worker_hour, compute_s=compute_s)
     if critical_batch is not None and not grow_batch:
@@ -139,8 +139,8 @@ def _check_plans(
     task: Task, plan: Plan, chosen: list[Strategy], workers: Sequence[int] | None, cluster: Cluster, *, grow_batch: bool
 ) -> None:
     """Raise the first error if no plan can run, before one worker is timed or trained."""
-    from manyhands.simulation.costs.exchange import ExchangeCosts
-    from manyhands.simulation.simulator import check_whole_replicas
+    from manyhands.planning.simulation.costs.exchange import ExchangeCosts
+    from manyhands.planning.simulation.simulator import check_whole_replicas
 
     errors = []
     for strategy, count in itertools.product(chosen, sorted(workers or list_doublings(1, DEFAULT_MAX_WORKERS))):
@@ -161,9 +161,9 @@ def _build_baseline_run(
     alone: PlanResolver, cluster: Cluster, options: SimulationOptions, data_dir: str | os.PathLike[str] | None
 ) -> SizedRun:
     """Build the simulated single-worker run whose training progress the runs with more workers have to match."""
-    from manyhands.simulation.costs.compute import ComputeCost
-    from manyhands.simulation.replica import describe_flat_buffers
-    from manyhands.simulation.simulator import build_sized_run
+    from manyhands.planning.simulation.costs.compute import ComputeCost
+    from manyhands.planning.simulation.replica import describe_flat_buffers
+    from manyhands.planning.simulation.simulator import build_sized_run
 
     task, batch = alone.task, alone.task.batch_size
     optimizer = optimizers.build(task.optimizer, alone.model)
@@ -208,9 +208,9 @@ class _ScalingRuns:
 
     def simulate_plan(self, plan: Plan) -> ScalingPoint:
         """Simulate one plan, and return the time and money it needs to match the single-worker baseline."""
-        from manyhands.simulation.faults.failures import compute_expected_timeline
-        from manyhands.simulation.faults.stragglers import Delays
-        from manyhands.simulation.sized import large
+        from manyhands.planning.simulation.faults.failures import compute_expected_timeline
+        from manyhands.planning.simulation.faults.stragglers import Delays
+        from manyhands.planning.simulation.sized import large
 
         first, workers, failures = self.first, plan.workers or 1, self.options.failures
         batch = first.batch_size * (workers if self.grow_batch else 1)
@@ -244,7 +244,7 @@ class _ScalingRuns:
         )
 
     def _resolve_plan(self, plan: Plan, batch: int) -> ResolvedPlan:
-        from manyhands.simulation.simulator import check_whole_replicas
+        from manyhands.planning.simulation.simulator import check_whole_replicas
 
         decision = PlanResolver(replace(self.alone.task, batch_size=batch), plan, self.cluster)
         check_whole_replicas(decision.plan)

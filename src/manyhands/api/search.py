@@ -23,29 +23,29 @@ from manyhands.api.tasks.recipes import apply_recipe
 from manyhands.api.tasks.user_objects import adopt_loader_batch_size
 from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh
-from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, UnknownName
-from manyhands.interfaces import Strategy
 from manyhands.launch import environment
 from manyhands.launch.groups import fork_server
 from manyhands.launch.interruption import Terminated
-from manyhands.models import metric_functions, metrics
-from manyhands.models.pretrained import get_notes
-from manyhands.plan import Plan, PlanResolution, resolve
-from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
-from manyhands.plan.engines import AUTO, EAGER
-from manyhands.task import Task
+from manyhands.parallel.interfaces import Strategy
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.tasks.models import metric_functions, metrics
+from manyhands.tasks.models.pretrained import get_notes
 from manyhands.training.evaluation.best import BUILTIN_METRICS, is_higher_better
+from manyhands.training.plan import Plan, PlanResolution, resolve
+from manyhands.training.plan.default_workers import MIN_SAMPLES_PER_WORKER
+from manyhands.training.plan.engines import AUTO, EAGER
 from manyhands.training.sampling.sample_mixing import find_mixing
+from manyhands.training.task import Task
 
 if TYPE_CHECKING:
-    from manyhands.cluster import Cluster
-    from manyhands.prediction.context import PredictionContext
-    from manyhands.prediction.host_advice import HostAdvice
-    from manyhands.prediction.search.findings import SamplesToTarget
-    from manyhands.prediction.search.ranking import Ranking
-    from manyhands.prediction.step_time import Source
-    from manyhands.simulation.scaling.target import MetricTarget
+    from manyhands.planning.cluster import Cluster
+    from manyhands.planning.prediction.context import PredictionContext
+    from manyhands.planning.prediction.host_advice import HostAdvice
+    from manyhands.planning.prediction.search.findings import SamplesToTarget
+    from manyhands.planning.prediction.search.ranking import Ranking
+    from manyhands.planning.prediction.step_time import Source
+    from manyhands.planning.simulation.scaling.target import MetricTarget
 
 #: The default time of a search that runs plans or lets them learn. With the start of Python it stays under a minute.
 DEFAULT_SEARCH_S = 50.0
@@ -108,15 +108,15 @@ def search(
     Raises `BadInput` before anything is measured; one plan that cannot work raises nothing.
     """
     from manyhands.api.trials.search_stages import SearchStages
-    from manyhands.prediction import step_time
-    from manyhands.prediction.auto import engine_choice
-    from manyhands.prediction.context import PredictionContext
-    from manyhands.prediction.large.layout import is_on_meta
-    from manyhands.prediction.large.search import MetaPlanCosts
-    from manyhands.prediction.large.step import META_NOTE
-    from manyhands.prediction.search import costs, ranker, space
-    from manyhands.prediction.search.findings import SearchState
-    from manyhands.prediction.search.target import parse_target
+    from manyhands.planning.prediction import step_time
+    from manyhands.planning.prediction.auto import engine_choice
+    from manyhands.planning.prediction.context import PredictionContext
+    from manyhands.planning.prediction.large.layout import is_on_meta
+    from manyhands.planning.prediction.large.search import MetaPlanCosts
+    from manyhands.planning.prediction.large.step import META_NOTE
+    from manyhands.planning.prediction.search import costs, ranker, space
+    from manyhands.planning.prediction.search.findings import SearchState
+    from manyhands.planning.prediction.search.target import parse_target
 
     start = time.monotonic()
     if compute is not None and compute not in step_time.SOURCES:
@@ -263,8 +263,8 @@ def _search_hosts(
     """Rank one machine and plans on the launcher's hosts; other ranks than 0 get only the advice. Collective."""
     from manyhands.api.trials.host_survey import HostSurvey, join_hosts
     from manyhands.api.trials.search_stages import SearchStages
-    from manyhands.prediction.search import costs
-    from manyhands.prediction.search.ranking import Ranking, get_sort_key
+    from manyhands.planning.prediction.search import costs
+    from manyhands.planning.prediction.search.ranking import Ranking, get_sort_key
 
     decision = PlanResolver(
         task, dataclasses.replace(base, strategy="synchronous", compress=None, mesh=None), starts=False
@@ -322,7 +322,7 @@ def _make_resolver(
     ``by_runs``: leave the engine open, since runs will choose it. ``runs``: the plan may be run, so choose its
     fetchers.
     """
-    from manyhands.prediction.auto.engine_choice import choose_engine
+    from manyhands.planning.prediction.auto.engine_choice import choose_engine
 
     task = context.task
     facts_for = functools.cache(lambda nodes: collect_plan_environment(task, nodes=nodes))
@@ -349,7 +349,7 @@ def _choose_target(
     context: PredictionContext, target: MetricTarget | None, notes: list[str], *, from_task: bool
 ) -> tuple[PredictionContext, MetricTarget | None]:
     """Check the given target as `_check_target` does; ``from_task``: without one, take the task's, if that works."""
-    from manyhands.prediction.search.target import parse_target
+    from manyhands.planning.prediction.search.target import parse_target
 
     if target is not None:
         return _check_target(context, target)

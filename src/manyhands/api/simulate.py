@@ -14,19 +14,19 @@ from manyhands.api.plans.resolve_plan import PlanResolver, log
 from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.api.tasks.metric_checks import format_target_warning, probe_metrics
 from manyhands.communication.topology import Mesh
-from manyhands.data.stream import SampleStream
-from manyhands.engines.native import stop_native_engine
+from manyhands.engine.native import stop_native_engine
 from manyhands.errors import BadInput
 from manyhands.launch import environment
-from manyhands.plan import Plan
-from manyhands.plan.partitioning import build_cut
-from manyhands.task import Task
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.training.plan import Plan
+from manyhands.training.plan.partitioning import build_cut
+from manyhands.training.task import Task
 
 if TYPE_CHECKING:
-    from manyhands.cluster import Cluster
-    from manyhands.simulation.faults.failures import Failures
-    from manyhands.simulation.faults.stragglers import Stragglers
-    from manyhands.simulation.simulator import Simulation
+    from manyhands.planning.cluster import Cluster
+    from manyhands.planning.simulation.faults.failures import Failures
+    from manyhands.planning.simulation.faults.stragglers import Stragglers
+    from manyhands.planning.simulation.simulator import Simulation
 
 #: The cluster if none is given: servers of 16 cores, as many as the plan needs.
 DEFAULT_CLUSTER = "ethernet_10g"
@@ -71,10 +71,10 @@ def simulate(
 
     Raises `BadInput` before anything is computed, and what training raises.
     """
-    from manyhands.cluster import Cluster, load
-    from manyhands.prediction.large.layout import is_on_meta
-    from manyhands.simulation import simulator
-    from manyhands.simulation.faults.failures import parse_failures
+    from manyhands.planning.cluster import Cluster, load
+    from manyhands.planning.prediction.large.layout import is_on_meta
+    from manyhands.planning.simulation import simulator
+    from manyhands.planning.simulation.faults.failures import parse_failures
 
     options = simulator.SimulationOptions(
         simulator.parse_straggler_list(stragglers),
@@ -121,8 +121,8 @@ def simulate(
         )
     try:
         if is_on_meta(decision.model):
-            from manyhands.prediction.context import PredictionContext
-            from manyhands.prediction.large.simulation import simulate_meta_model
+            from manyhands.planning.prediction.context import PredictionContext
+            from manyhands.planning.prediction.large.simulation import simulate_meta_model
 
             context = PredictionContext(task, target, decision.model, splits, here=False)
             simulation = simulate_meta_model(context, decision.plan, options)

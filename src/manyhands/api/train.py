@@ -32,24 +32,24 @@ from manyhands.api.tasks.parsed_file import parse_on_one_rank
 from manyhands.api.tasks.resumed_data import describe_other_data
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.data.loaders.random_state import seed_python_and_numpy
-from manyhands.data.user_files.reader import check_description, check_same_file
 from manyhands.launch import environment
 from manyhands.launch.groups import fork_server
 from manyhands.launch.hosts.restart import is_restart_of
-from manyhands.plan import Plan, ResolvedPlan
-from manyhands.plan.defaults import Defaults, format_defaults
-from manyhands.task import Task, check_is_task
+from manyhands.tasks.data.loaders.random_state import seed_python_and_numpy
+from manyhands.tasks.data.user_files.reader import check_description, check_same_file
 from manyhands.training.attribute_changes import compute_digests
 from manyhands.training.callbacks import check_callbacks
 from manyhands.training.checkpoints import migrations
 from manyhands.training.checkpoints.checkpoint import check_model_storable
 from manyhands.training.job import TrainRequest
 from manyhands.training.logging import trackers
+from manyhands.training.plan import Plan, ResolvedPlan
+from manyhands.training.plan.defaults import Defaults, format_defaults
 from manyhands.training.results import RunOutcome
 from manyhands.training.run import RunOptions
 from manyhands.training.sampling import batchnorm_min_batch
 from manyhands.training.setup import get_data_signature
+from manyhands.training.task import Task, check_is_task
 
 #: The default of ``checkpoint``, as an object that can be told from the same word.
 _EACH_EPOCH = type("Default", (str,), {})("epoch")

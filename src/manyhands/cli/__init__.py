@@ -6,10 +6,15 @@ documents/        what each command shows of its result
 hosts/            ``--hosts``, for all commands that have it
 sweeping          a sweep, for the commands that start, follow and stop it
 arguments/        what commands share: options, and their conversion into a task and a plan
+diagnostics/      ``doctor``, ``verify`` and ``list``
+watch/            ``watch``, which reads the files of a run
+plan_picture      draws a plan
 
 Standard output carries the result and nothing else; progress, notes and errors go to standard error. With ``--json``
 this also holds for the workers and the user's own code: their standard output is standard error until the document is
 printed. Nothing here imports torch before a command needs it.
+
+This package may import all others but `integrations`.
 """
 
 from __future__ import annotations

@@ -13,8 +13,8 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, Self
 
+from manyhands._internal.reports.csv import format_csv
 from manyhands.errors import ManyhandsError
-from manyhands.reports.csv import format_csv
 
 _NEGATIVE_NUMBER = re.compile(r"-(?:[1-9][0-9]{0,14}(?:\.[0-9]+)?|0\.0{0,4}[1-9][0-9]*)")
 

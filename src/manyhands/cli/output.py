@@ -18,7 +18,7 @@ from manyhands.errors import FactoryFailed, InvalidPlan, ManyhandsError, Unknown
 from manyhands.launch import environment
 
 if TYPE_CHECKING:
-    from manyhands.reports.document import Document
+    from manyhands._internal.reports.document import Document
 
 
 @dataclass(frozen=True)
@@ -31,8 +31,8 @@ class CommandResult:
 
 def print_result(answer: CommandResult, *, as_json: bool) -> None:
     """Write a result to standard output."""
-    from manyhands.reports.json import render_json
-    from manyhands.reports.terminal import render_text
+    from manyhands._internal.reports.json import render_json
+    from manyhands._internal.reports.terminal import render_text
 
     if answer.document is None:
         return
@@ -98,7 +98,7 @@ def log_to_stderr(*, verbose: bool) -> Iterator[None]:
     handler = _StderrHandler()
     handler.setFormatter(logging.Formatter("manyhands: %(message)s"))
     handler.addFilter(_DuplicateFilter())
-    logger, data = logging.getLogger("manyhands"), logging.getLogger("manyhands.data")
+    logger, data = logging.getLogger("manyhands"), logging.getLogger("manyhands.tasks.data")
     saved_level = logger.level
     saved_data_level = data.level
     saved_propagate = logger.propagate

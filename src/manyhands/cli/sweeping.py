@@ -12,30 +12,30 @@ from typing import Any, Literal
 
 from manyhands._internal.host import cpus
 from manyhands._internal.host.folder_lock import FolderLock, check_free
-from manyhands.autostart.launcher import find_program
+from manyhands._internal.reports.document import Document
+from manyhands._internal.reports.formatting import format_count
 from manyhands.cli.hosts.attach import leave_on_signals, take_over
 from manyhands.cli.hosts.job import build_sweep_job
 from manyhands.cli.hosts.launch import warn_of_unsent
 from manyhands.cli.output import EXIT_INTERRUPTED, CommandResult, print_error, print_note
+from manyhands.engine.autostart.launcher import find_program
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder, read_job
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.spec import HostSpec, parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
-from manyhands.reports.document import Document
-from manyhands.reports.formatting import format_count
-from manyhands.sweeps.capacity import choose_threads
-from manyhands.sweeps.folder import SweepFolder, TrialRecord
-from manyhands.sweeps.hosts import TrialDealer
-from manyhands.sweeps.inputs import CodeVersion
-from manyhands.sweeps.progress import SweepProgress
-from manyhands.sweeps.remote_spool import ARRIVING
-from manyhands.sweeps.report import SweepReport
-from manyhands.sweeps.runner import TrialRunner, catch_stop
-from manyhands.sweeps.settings import Settings, name_trial, select_trials
-from manyhands.sweeps.slurm import JobArray
-from manyhands.sweeps.sweep import ScriptSweep
+from manyhands.scripts.sweeps.capacity import choose_threads
+from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
+from manyhands.scripts.sweeps.hosts import TrialDealer
+from manyhands.scripts.sweeps.inputs import CodeVersion
+from manyhands.scripts.sweeps.progress import SweepProgress
+from manyhands.scripts.sweeps.remote_spool import ARRIVING
+from manyhands.scripts.sweeps.report import SweepReport
+from manyhands.scripts.sweeps.runner import TrialRunner, catch_stop
+from manyhands.scripts.sweeps.settings import Settings, name_trial, select_trials
+from manyhands.scripts.sweeps.slurm import JobArray
+from manyhands.scripts.sweeps.sweep import ScriptSweep
 
 
 def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any]) -> CommandResult:

@@ -30,10 +30,10 @@ from torch.optim import Optimizer
 from manyhands._internal.patching import patch_attribute
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.files.barrier import has_other_hosts
+from manyhands.scripts.user_loop.coordination.messages import Event
+from manyhands.scripts.user_loop.join import join
+from manyhands.scripts.user_loop.loading.prepared_loader import DividedLoader, get_passes
 from manyhands.training.json_collectives import all_gather_values
-from manyhands.user_loop.coordination.messages import Event
-from manyhands.user_loop.join import join
-from manyhands.user_loop.loading.prepared_loader import DividedLoader, get_passes
 
 #: With any of these, Accelerate would start a process group and divide the work a second time.
 _LAUNCHER_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")

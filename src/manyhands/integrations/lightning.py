@@ -37,12 +37,12 @@ from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning_fabric import ManyhandsFabricStrategy
 from manyhands.integrations.lightning_workers import WorkerStrategyMixin, rebase_class
-from manyhands.interfaces import Strategy
-from manyhands.plan import Plan
-from manyhands.user_loop.coordination.random_streams import broadcast_random_state
-from manyhands.user_loop.coordination.replica_checks import broadcast_parameters
-from manyhands.user_loop.loading.batch_tracker import DividedLoader, LoaderShare, is_divided
-from manyhands.user_loop.loading.prepared_loader import get_passes
+from manyhands.parallel.interfaces import Strategy
+from manyhands.scripts.user_loop.coordination.random_streams import broadcast_random_state
+from manyhands.scripts.user_loop.coordination.replica_checks import broadcast_parameters
+from manyhands.scripts.user_loop.loading.batch_tracker import DividedLoader, LoaderShare, is_divided
+from manyhands.scripts.user_loop.loading.prepared_loader import get_passes
+from manyhands.training.plan import Plan
 
 __all__ = ["ManyhandsFabricStrategy", "ManyhandsStrategy"]
 

@@ -21,8 +21,8 @@ from torch.optim import Optimizer
 
 from manyhands._internal.patching import patch_attribute
 from manyhands.integrations.lightning_workers import WorkerStrategyMixin
-from manyhands.interfaces import Strategy
-from manyhands.plan import Plan
+from manyhands.parallel.interfaces import Strategy
+from manyhands.training.plan import Plan
 
 
 class ManyhandsFabricStrategy(WorkerStrategyMixin, ParallelStrategy):

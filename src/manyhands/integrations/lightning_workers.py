@@ -24,12 +24,12 @@ from torchmetrics import Metric
 
 from manyhands._internal.patching import patch_attribute
 from manyhands.errors import BadInput
-from manyhands.interfaces import Strategy
-from manyhands.plan import Plan
+from manyhands.parallel.interfaces import Strategy
+from manyhands.scripts.user_loop.coordination.messages import Event
+from manyhands.scripts.user_loop.join import get_open_worker, join
+from manyhands.scripts.user_loop.worker import LoopWorker
 from manyhands.training.json_collectives import broadcast_value, gather
-from manyhands.user_loop.coordination.messages import Event
-from manyhands.user_loop.join import get_open_worker, join
-from manyhands.user_loop.worker import LoopWorker
+from manyhands.training.plan import Plan
 
 #: What each worker has joined with. A script may create a strategy with the same arguments for each of its trainers.
 _join_arguments: weakref.WeakKeyDictionary[LoopWorker, object] = weakref.WeakKeyDictionary()

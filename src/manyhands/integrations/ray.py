@@ -30,11 +30,11 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from manyhands._internal.number_checks import check_integer, is_positive
 from manyhands.communication.transports.torch_distributed.rendezvous import count_arrivals
 from manyhands.errors import BadInput, InvalidPlan, WorkerFailed
-from manyhands.interfaces import Strategy
 from manyhands.launch.failure_reports import FailureReport, describe_failure, raise_cause
-from manyhands.plan import parse_strategy
-from manyhands.user_loop import join
-from manyhands.user_loop.run.source import check_script
+from manyhands.parallel.interfaces import Strategy
+from manyhands.scripts.user_loop import join
+from manyhands.scripts.user_loop.run.source import check_script
+from manyhands.training.plan import parse_strategy
 
 #: How long to wait for the failure that caused it, after a rank has reported a lost peer.
 ROOT_CAUSE_TIMEOUT_S = 10.0

@@ -28,12 +28,12 @@ from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.integrations.transformers_checkpoints import STATE_FOLDER as STATE_FOLDER
 from manyhands.integrations.transformers_checkpoints import fetch_from_hosts, save_on_hosts
 from manyhands.integrations.transformers_evaluation import distribute_evaluation, gather_from_workers
-from manyhands.interfaces import Partners
-from manyhands.user_loop.join import get_open_worker, join
-from manyhands.user_loop.loading.batch_tracker import LoaderShare
-from manyhands.user_loop.loading.prepared_loader import get_passes
-from manyhands.user_loop.run.torchrun import withdraw_cpu_request
-from manyhands.user_loop.worker import LoopWorker
+from manyhands.parallel.interfaces import Partners
+from manyhands.scripts.user_loop.join import get_open_worker, join
+from manyhands.scripts.user_loop.loading.batch_tracker import LoaderShare
+from manyhands.scripts.user_loop.loading.prepared_loader import get_passes
+from manyhands.scripts.user_loop.run.torchrun import withdraw_cpu_request
+from manyhands.scripts.user_loop.worker import LoopWorker
 
 withdraw_cpu_request()  # before the script makes its `TrainingArguments`
 

@@ -15,13 +15,13 @@ from pathlib import Path
 
 from manyhands.errors import BadInput
 from manyhands.integrations.transformers_evaluation import gather_from_workers
+from manyhands.scripts.user_loop.checkpoints import observe_if_launched
+from manyhands.scripts.user_loop.worker import LoopWorker
 from manyhands.training.checkpoints.copies import copy_files
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct
 from manyhands.training.checkpoints.lineage import check_one_run
 from manyhands.training.checkpoints.newest import survey_folders
 from manyhands.training.json_collectives import broadcast_value
-from manyhands.user_loop.checkpoints import observe_if_launched
-from manyhands.user_loop.worker import LoopWorker
 
 #: The folder within a checkpoint that `LoopWorker.save` writes.
 STATE_FOLDER = "manyhands"

@@ -14,11 +14,11 @@ from torch import Tensor
 
 from manyhands._internal.patching import patch_attribute
 from manyhands._internal.torch_compat.trees import tree_map_only
-from manyhands.data.loaders import random_state
 from manyhands.errors import OutOfStep
+from manyhands.scripts.user_loop.loading.batch_order import SharedScope
+from manyhands.scripts.user_loop.worker import LoopWorker
+from manyhands.tasks.data.loaders import random_state
 from manyhands.training.json_collectives import broadcast_value, gather
-from manyhands.user_loop.loading.batch_order import SharedScope
-from manyhands.user_loop.worker import LoopWorker
 
 
 def gather_from_workers(worker: LoopWorker, value: Any, activity: str) -> list[Any]:

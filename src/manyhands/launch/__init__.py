@@ -2,4 +2,6 @@
 
 Start with `worker_group` for the launcher's side and `worker_process` for a worker's. `protocol` lists the messages
 between the two.
+
+This package knows no training loop and no plan. It may import `parallel` and all that lies below it.
 """

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 
 from manyhands import errors
 from manyhands._internal.host.exit_codes import describe_exit_code as describe_exit_code
-from manyhands.autostart.script_end import count_enclosing_frames
+from manyhands.engine.autostart.script_end import count_enclosing_frames
 from manyhands.errors import ManyhandsError, PeerLost, WorkerFailed
 from manyhands.launch.transfer.messages import message_type
 
@@ -25,15 +25,15 @@ _FORWARDING_FILES = (
     "api/tasks/user_objects.py",
     "api/plans/resolve_plan.py",
     "launch/script_worker.py",
-    "autostart/script_end.py",
-    "user_loop/run/job.py",
-    "user_loop/run/rank.py",
+    "engine/autostart/script_end.py",
+    "scripts/user_loop/run/job.py",
+    "scripts/user_loop/run/rank.py",
     "cli/hosts/rank.py",
     "cli/__init__.py",
-    "user_loop/step/torch_hooks.py",
+    "scripts/user_loop/step/torch_hooks.py",
     "_internal/factories.py",
-    "data/loading.py",
-    "models/factory.py",
+    "tasks/data/loading.py",
+    "tasks/models/factory.py",
 )
 
 

@@ -17,7 +17,7 @@ from typing import NoReturn
 from manyhands._internal.cuda_requests import note_cuda_error
 from manyhands._internal.host import system
 from manyhands._internal.registry import import_object
-from manyhands.autostart.script_end import enclose_script
+from manyhands.engine.autostart.script_end import enclose_script
 from manyhands.launch.failure_reports import describe_failure
 from manyhands.launch.protocol import JobFailed, JobResult, StartJob
 from manyhands.launch.transfer.messages import decode

@@ -192,7 +192,7 @@ def join_group(setup: WorkerSetup, line: LauncherConnection, memory_fd: int, liv
 def prepare_process(setup: WorkerSetup) -> None:
     """Set this worker's cores, working directory, environment variables and signal handlers."""
     faulthandler.enable()
-    if (acceleration := sys.modules.get("manyhands.engines.acceleration")) is not None:
+    if (acceleration := sys.modules.get("manyhands.engine.acceleration")) is not None:
         acceleration.end_process_acceleration()  # which a child of `manyhands accelerate` begins with
     if setup.environment is not None:
         # A fork server keeps the environment in which it was started; a user's factory reads the current one.

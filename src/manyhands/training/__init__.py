@@ -1,5 +1,7 @@
-"""Run a resolved plan on real workers: the training loop, evaluation, logging and checkpoints.
+"""Run a task by a plan on real workers: the training loop, evaluation, logging and checkpoints.
 
-Start with `job`, which every worker runs: it calls `setup`, then the training `loop`, then `summary`. The state of a
-run is in `run`. Starting the workers is the job of `manyhands.launch`.
+`task` and `plan` describe what is trained and how. Then read `job`, which every worker runs: it calls `setup`, then the
+training `loop`, then `summary`. The state of a run is in `run`.
+
+This package may import `launch`, which starts the workers, and all that lies below it.
 """

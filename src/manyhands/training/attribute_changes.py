@@ -18,8 +18,8 @@ from torch import Tensor, nn
 
 from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.errors import shorten
-from manyhands.interfaces.buffer import RANK_RNG_BUFFER, can_copy_into
-from manyhands.models.attributes import (
+from manyhands.parallel.interfaces.buffer import RANK_RNG_BUFFER, can_copy_into
+from manyhands.tasks.models.attributes import (
     MODE_ATTRIBUTES,
     Attribute,
     AttributePath,

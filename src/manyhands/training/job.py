@@ -11,17 +11,15 @@ from typing import Any
 
 from manyhands._internal.host.process_memory import unmap_freed_blocks
 from manyhands.communication import get_transport
-from manyhands.engines.acceleration import yield_to_worker
-from manyhands.engines.native import stop_native_engine
+from manyhands.engine.acceleration import yield_to_worker
+from manyhands.engine.native import stop_native_engine
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.events import notify_supervisor
 from manyhands.launch.hosts.restart import list_restart_events
 from manyhands.launch.transfer.messages import message_type
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.plan import ResolvedPlan
-from manyhands.replica.precision import use_matmul_precision
-from manyhands.strategies.parameter_server.server import run_servers
-from manyhands.task import Task, from_table
+from manyhands.parallel.replica.precision import use_matmul_precision
+from manyhands.parallel.strategies.parameter_server.server import run_servers
 from manyhands.training import handover
 from manyhands.training.callbacks import CallbackRunner
 from manyhands.training.checkpoints.host_folders import HostFolders
@@ -31,9 +29,11 @@ from manyhands.training.logging.quiet import suppress_warnings
 from manyhands.training.logging.run_log import MetricsLog, Sink
 from manyhands.training.logging.trackers import create_tracker_sinks
 from manyhands.training.loop import TrainingLoop
+from manyhands.training.plan import ResolvedPlan
 from manyhands.training.results import RunHandover, RunOutcome
 from manyhands.training.run import RunOptions, RunState
 from manyhands.training.setup import prepare_run
+from manyhands.training.task import Task, from_table
 
 #: `run_job`, as `WorkerGroup.run` names it.
 TRAIN_JOB = f"{__name__}:run_job"

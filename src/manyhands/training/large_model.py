@@ -16,15 +16,15 @@ from torch import nn
 from manyhands._internal import limits
 from manyhands._internal.host import process_memory
 from manyhands.communication.communicator import Communicator
-from manyhands.interfaces import Block
 from manyhands.launch import environment
-from manyhands.models.deferred.initial import InitialValues, move_to_meta, share_zeros
-from manyhands.models.deferred.tensor import RecordingFailed, replace_contents
-from manyhands.parallelism.cut import LocalPartition, ReplicaFactory
-from manyhands.plan import ResolvedPlan
-from manyhands.replica.data_replica import DataReplica
+from manyhands.parallel.interfaces import Block
+from manyhands.parallel.partitions.cut import LocalPartition, ReplicaFactory
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.tasks.models.deferred.initial import InitialValues, move_to_meta, share_zeros
+from manyhands.tasks.models.deferred.tensor import RecordingFailed, replace_contents
 from manyhands.training.checkpoints.whole_model import take_local_shard
 from manyhands.training.json_collectives import broadcast_value, gather
+from manyhands.training.plan import ResolvedPlan
 
 log = logging.getLogger(__name__)
 

@@ -17,9 +17,9 @@ import torch
 
 from manyhands._internal.torch_compat.optimizers import mark_stepped
 from manyhands.errors import NonFiniteLoss
-from manyhands.interfaces import Batch, BufferSnapshot
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.strategies.common.running_state import create_running_state
+from manyhands.parallel.interfaces import Batch, BufferSnapshot
+from manyhands.parallel.strategies.common.running_state import create_running_state
 from manyhands.training import handover
 from manyhands.training.callbacks import compute_stop_check_interval
 from manyhands.training.checkpoints.interval import CheckpointTimer

@@ -17,16 +17,16 @@ from torch import Tensor, nn
 
 from manyhands._internal.probe import copy_model
 from manyhands.communication.topology import Mesh
-from manyhands.data import Splits
-from manyhands.interfaces import Block
-from manyhands.optim import optimizers
-from manyhands.parallelism.cut import RankOutline
-from manyhands.parallelism.pipeline.scheduling import schedule as schedules
-from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
-from manyhands.plan import ResolvedPlan
-from manyhands.plan.partitioning import build_cut
-from manyhands.task import Task
+from manyhands.parallel.interfaces import Block
+from manyhands.parallel.partitions.cut import RankOutline
+from manyhands.parallel.partitions.pipeline.scheduling import schedule as schedules
+from manyhands.parallel.partitions.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.tasks.data import Splits
+from manyhands.tasks.optim import optimizers
 from manyhands.training.partitioning import make_workload
+from manyhands.training.plan import ResolvedPlan
+from manyhands.training.plan.partitioning import build_cut
+from manyhands.training.task import Task
 
 
 @dataclass(frozen=True)

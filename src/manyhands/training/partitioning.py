@@ -8,18 +8,18 @@ from typing import Any
 import torch
 
 from manyhands.communication.communicator import Communicator
-from manyhands.data.dataset import Dataset
 from manyhands.errors import InvalidPlan, Problem
-from manyhands.interfaces import from_wire, to_wire
-from manyhands.models.deferred.initial import InitialValues
-from manyhands.models.pretrained import list_base_parameters
-from manyhands.parallelism.cut import Cut, ReplicaFactory, Workload
-from manyhands.plan import PlanResolution, ResolvedPlan
-from manyhands.plan.engines import AUTO, EAGER
-from manyhands.plan.partitioning import build_cut
-from manyhands.task import Task
+from manyhands.parallel.interfaces import from_wire, to_wire
+from manyhands.parallel.partitions.cut import Cut, ReplicaFactory, Workload
+from manyhands.tasks.data.dataset import Dataset
+from manyhands.tasks.models.deferred.initial import InitialValues
+from manyhands.tasks.models.pretrained import list_base_parameters
 from manyhands.training.large_model import fill_partition
+from manyhands.training.plan import PlanResolution, ResolvedPlan
+from manyhands.training.plan.engines import AUTO, EAGER
+from manyhands.training.plan.partitioning import build_cut
 from manyhands.training.run import get_device
+from manyhands.training.task import Task
 
 
 def make_workload(task: Task, train: Dataset) -> Workload:

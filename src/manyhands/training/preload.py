@@ -62,6 +62,6 @@ with import_for_workers():
     # With the default transport and strategy, which each worker of each group would otherwise import for itself.
     import manyhands.communication.transports.shared.communicator
     import manyhands.launch.groups.forked
-    import manyhands.parallelism.data_parallel
-    import manyhands.strategies.synchronous
+    import manyhands.parallel.partitions.data_parallel
+    import manyhands.parallel.strategies.synchronous
     import manyhands.training.job  # noqa: F401

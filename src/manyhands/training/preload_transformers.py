@@ -12,4 +12,4 @@ with import_for_workers(), contextlib.suppress(Exception):
         import transformers.modeling_layers
         import transformers.modeling_utils  # noqa: F401
 
-        import manyhands.models.pretrained.hugging_face  # noqa: F401
+        import manyhands.tasks.models.pretrained.hugging_face  # noqa: F401

@@ -10,14 +10,12 @@ import torch
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.gpus import select_gpu
-from manyhands.data import Splits
-from manyhands.interfaces import Worker
 from manyhands.launch import environment
 from manyhands.launch.transfer.messages import message_type
-from manyhands.models.loss_terms import LossTerms
-from manyhands.plan import ResolvedPlan
-from manyhands.replica.data_replica import DataReplica
-from manyhands.task import Task
+from manyhands.parallel.interfaces import Worker
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.tasks.data import Splits
+from manyhands.tasks.models.loss_terms import LossTerms
 from manyhands.training.attribute_changes import AttributeTracker
 from manyhands.training.callbacks import CallbackRunner, get_evaluation_metrics
 from manyhands.training.checkpoints.byte_stream import GatherFn, gather_in_chunks
@@ -28,8 +26,10 @@ from manyhands.training.checkpoints.schema import Lineage, ModelRecord
 from manyhands.training.evaluation.best import BestEvaluation, find_best_evaluation
 from manyhands.training.evaluation.weight_average import WeightAverage
 from manyhands.training.json_collectives import gather
+from manyhands.training.plan import ResolvedPlan
 from manyhands.training.results import RunHandover
 from manyhands.training.sampling.sampler import START, BatchShare, Cursor, Sampler
+from manyhands.training.task import Task
 
 #: The seed under which a data factory is called; None leaves the generators as they are.
 DataSeed = int | Literal["task"] | None

@@ -10,42 +10,37 @@ from typing import Any
 
 import torch
 
-from manyhands import data as data_sets
-from manyhands import models
 from manyhands._internal.host import process_memory
 from manyhands._internal.probe import copy_model
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.data import Splits
-from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.loaders.prefetch import can_fetch
-from manyhands.data.loaders.random_state import (
+from manyhands.errors import BadInput
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.parallel.interfaces import Strategy
+from manyhands.tasks import data as data_sets
+from manyhands.tasks import models
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
+from manyhands.tasks.data.loaders.prefetch import can_fetch
+from manyhands.tasks.data.loaders.random_state import (
     GENERATOR_LOCK,
     borrow_python_and_numpy,
     preserve,
     seed_all,
     seed_python_and_numpy,
 )
-from manyhands.data.loading import reopen_data
-from manyhands.data.sequences import has_token_targets
-from manyhands.data.stream import SampleStream
-from manyhands.errors import BadInput
-from manyhands.interfaces import Strategy
-from manyhands.launch.worker_process import WorkerContext
-from manyhands.models import losses, metrics
-from manyhands.models.deferred.initial import share_zeros
-from manyhands.models.deferred.tensor import build_deferred
-from manyhands.models.factory import adapt_to_data, copy_to_meta, has_parameter_values
-from manyhands.models.labeled_logits import LabeledLogits
-from manyhands.models.loss_counts import observe_label_rule
-from manyhands.models.pretrained import attach_sample, list_base_parameters
-from manyhands.models.pretrained.recomputation import recompute_layers
-from manyhands.optim import optimizers, schedules
-from manyhands.plan import ResolvedPlan
-from manyhands.plan.batch_norm import WORKER_STATISTICS
-from manyhands.plan.partitioning import build_cut
-from manyhands.plan.shares import EQUAL_SHARES, parse_proportions
-from manyhands.task import Task, format_spec
+from manyhands.tasks.data.loading import reopen_data
+from manyhands.tasks.data.sequences import has_token_targets
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.tasks.models import losses, metrics
+from manyhands.tasks.models.deferred.initial import share_zeros
+from manyhands.tasks.models.deferred.tensor import build_deferred
+from manyhands.tasks.models.factory import adapt_to_data, copy_to_meta, has_parameter_values
+from manyhands.tasks.models.labeled_logits import LabeledLogits
+from manyhands.tasks.models.loss_counts import observe_label_rule
+from manyhands.tasks.models.pretrained import attach_sample, list_base_parameters
+from manyhands.tasks.models.pretrained.recomputation import recompute_layers
+from manyhands.tasks.optim import optimizers, schedules
 from manyhands.training.attribute_changes import AttributeTracker
 from manyhands.training.checkpoints.compatibility import TensorSignature
 from manyhands.training.checkpoints.model_record import describe_trained_model
@@ -56,6 +51,10 @@ from manyhands.training.evaluation.weight_average import WeightAverage
 from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.large_model import build_on_all_ranks, map_stored_names
 from manyhands.training.partitioning import partition_model
+from manyhands.training.plan import ResolvedPlan
+from manyhands.training.plan.batch_norm import WORKER_STATISTICS
+from manyhands.training.plan.partitioning import build_cut
+from manyhands.training.plan.shares import EQUAL_SHARES, parse_proportions
 from manyhands.training.run import (
     Membership,
     RunningLoss,
@@ -71,6 +70,7 @@ from manyhands.training.sampling.loader_sampler import LoaderSampler
 from manyhands.training.sampling.proportions import Proportions
 from manyhands.training.sampling.sampler import Sampler, derive_worker_seed
 from manyhands.training.sampling.stream_sampler import StreamSampler
+from manyhands.training.task import Task, format_spec
 
 
 def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: RunOptions) -> RunState:

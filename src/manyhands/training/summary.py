@@ -14,14 +14,12 @@ import torch
 
 from manyhands._internal.host import process_memory
 from manyhands.communication.communicator import Communicator
-from manyhands.data import Dataset
-from manyhands.interfaces import Measurement, Spread
-from manyhands.models.loss_terms import LossTerms, merge_term_sums
-from manyhands.parallelism.pipeline.scheduling import gpipe, schedule
-from manyhands.plan.defaults import omit_defaults, parse_defaults
-from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.common import buffers as buffer_policy
-from manyhands.task import format_spec
+from manyhands.parallel.interfaces import Measurement, Spread
+from manyhands.parallel.partitions.pipeline.scheduling import gpipe, schedule
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.common import buffers as buffer_policy
+from manyhands.tasks.data import Dataset
+from manyhands.tasks.models.loss_terms import LossTerms, merge_term_sums
 from manyhands.training import handover
 from manyhands.training.checkpoints.final_weights import write_final_weights
 from manyhands.training.checkpoints.save_and_resume import describe_missing_folder
@@ -36,8 +34,10 @@ from manyhands.training.evaluation.evaluator import (
 from manyhands.training.evaluation.metric_sums import MetricAccumulator
 from manyhands.training.json_collectives import broadcast_value, gather
 from manyhands.training.logging.run_log import MetricsLog, read_summary
+from manyhands.training.plan.defaults import omit_defaults, parse_defaults
 from manyhands.training.results import RunOutcome
 from manyhands.training.run import RunState, get_device, get_replica_group
+from manyhands.training.task import format_spec
 from manyhands.version import VERSION
 
 log = logging.getLogger(__name__)

@@ -26,7 +26,7 @@ def pytest_configure(config):
 def force_recording():
     """Let the engine record every step and region at first sight; return the command's handle."""
     from manyhands._internal.recording_mode import RecordingMode
-    from manyhands.engines.acceleration import accelerate
+    from manyhands.engine.acceleration import accelerate
 
     if obstacle := (handle := accelerate()).report().obstacle:
         raise pytest.UsageError(obstacle)
@@ -38,7 +38,7 @@ class Outcomes:
     def __init__(self, path, one_in):
         self.path = path
         self.one_in = one_in
-        self.handle = force_recording() if "manyhands.engines.acceleration" in sys.modules else None
+        self.handle = force_recording() if "manyhands.engine.acceleration" in sys.modules else None
         self.reports = []
 
     def pytest_collection_modifyitems(self, items):

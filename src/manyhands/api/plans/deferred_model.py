@@ -9,7 +9,6 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from manyhands import models
 from manyhands._internal import limits
 from manyhands._internal.host.process_memory import trim_heap
 from manyhands._internal.model_names import parse_pretrained
@@ -20,17 +19,18 @@ from manyhands.api.plans.model_size import check_workers_fit
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.api.tasks.user_objects import build_within_limits, build_without_values, count_parameters_B
 from manyhands.communication import get_transport
-from manyhands.data.loaders.random_state import SeededScope
 from manyhands.launch import environment
-from manyhands.models.deferred.initial import InitialValues, share_zeros
-from manyhands.models.deferred.tensor import RecordingFailed, build_deferred, materialize_parameters
-from manyhands.models.factory import ModelFactory, copy_to_meta
-from manyhands.optim import optimizers
-from manyhands.parallelism.common.single_rank import DryRunCommunicator
-from manyhands.plan.partitioning import build_cut
+from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.tasks import models
+from manyhands.tasks.data.loaders.random_state import SeededScope
+from manyhands.tasks.models.deferred.initial import InitialValues, share_zeros
+from manyhands.tasks.models.deferred.tensor import RecordingFailed, build_deferred, materialize_parameters
+from manyhands.tasks.models.factory import ModelFactory, copy_to_meta
+from manyhands.tasks.optim import optimizers
 from manyhands.training.checkpoints.whole_model import take_local_shard
 from manyhands.training.large_model import WHOLE_MODEL_NOTE
 from manyhands.training.partitioning import make_workload
+from manyhands.training.plan.partitioning import build_cut
 
 #: A smaller model takes less memory than the interpreter with torch.
 LARGE_MODEL_B = 2**28

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 from manyhands.errors import BadInput
 from manyhands.launch import environment
-from manyhands.plan import Plan, PlanResolution
-from manyhands.plan.engines import AUTO, find_engine_problems
-from manyhands.plan.partitioning import build_cut
-from manyhands.plan.shares import HOST_SHARES
+from manyhands.training.plan import Plan, PlanResolution
+from manyhands.training.plan.engines import AUTO, find_engine_problems
+from manyhands.training.plan.partitioning import build_cut
+from manyhands.training.plan.shares import HOST_SHARES
 from manyhands.training.sampling.auto_shares import has_local_batchnorm
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from manyhands.cluster import Cluster
+    from manyhands.planning.cluster import Cluster
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -8,16 +8,16 @@ import time
 
 from manyhands._internal.host import cpus, system
 from manyhands.communication import get_transport
-from manyhands.data import Splits
-from manyhands.data.dataset import CollatedDataset
-from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.loaders.prefetch import can_fetch, probe_fetching
-from manyhands.data.loaders.processes import probe_transfer
-from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
-from manyhands.plan import PlanEnvironment, PlanResolution, ResolvedPlan
-from manyhands.task import Task
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.dataset import CollatedDataset
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
+from manyhands.tasks.data.loaders.prefetch import can_fetch, probe_fetching
+from manyhands.tasks.data.loaders.processes import probe_transfer
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.training.plan import PlanEnvironment, PlanResolution, ResolvedPlan
 from manyhands.training.sampling.sampler import steps_per_epoch
+from manyhands.training.task import Task
 
 #: If a step waits longer than this for its samples, processes gain more than handing over a batch costs (0.3 ms).
 MIN_FETCH_WAIT_S = 0.002

@@ -21,17 +21,17 @@ from manyhands.api.tasks import user_objects
 from manyhands.api.tasks.user_objects import build_model_and_data, build_within_limits, count_parameters_B
 from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh
-from manyhands.data import Dataset, Splits
-from manyhands.data.stream import SampleStream
+from manyhands.engine.operators.bindings import library
 from manyhands.errors import BadInput
 from manyhands.launch import environment
-from manyhands.models.factory import copy_to_meta
-from manyhands.models.pretrained import is_pretrained
-from manyhands.operators.bindings import library
-from manyhands.plan import Plan, PlanResolution, ResolvedPlan
-from manyhands.plan.partitioning import build_cut
-from manyhands.task import Task, format_spec
+from manyhands.tasks.data import Dataset, Splits
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.tasks.models.factory import copy_to_meta
+from manyhands.tasks.models.pretrained import is_pretrained
 from manyhands.training.partitioning import fit_partitioning
+from manyhands.training.plan import Plan, PlanResolution, ResolvedPlan
+from manyhands.training.plan.partitioning import build_cut
+from manyhands.training.task import Task, format_spec
 
 #: Parameters, gradients and Adam's two moments: a model is run for a prediction only if this many copies fit.
 TRAINING_COPIES = 4
@@ -46,8 +46,8 @@ def build_for_prediction(task: Task, plan: Plan, data_dir: Path | None, *, runs_
     If its steps would be run on this machine (``runs_here``), a model is large if they do not fit; otherwise from
     `DRY_RUN_FROM_B`. A model that fits is built in full after all if it, or the plan, needs values.
     """
-    from manyhands.prediction.large.layers import LayerTracer
-    from manyhands.prediction.large.layout import is_on_meta, supports_plan
+    from manyhands.planning.prediction.large.layers import LayerTracer
+    from manyhands.planning.prediction.large.layout import is_on_meta, supports_plan
 
     fitting_B = _get_memory_B() // TRAINING_COPIES
     from_B = fitting_B if runs_here else min(user_objects.DRY_RUN_FROM_B, fitting_B)
@@ -94,7 +94,7 @@ def fit_without_tensor_axis(decided: PlanResolution, model: nn.Module, task: Tas
 
 def explain_slower_engine(task: Task, plan: ResolvedPlan, model: nn.Module, splits: Splits) -> str:
     """Return the note on why ``engine=auto`` is eager for a job that the native engine would slow down, or nothing."""
-    from manyhands.prediction.auto.engine_choice import LARGE_MODEL_NOTE, SMALL_SHARDS_NOTE
+    from manyhands.planning.prediction.auto.engine_choice import LARGE_MODEL_NOTE, SMALL_SHARDS_NOTE
 
     is_large = count_parameters_B(model) >= user_objects.DRY_RUN_FROM_B
     if plan.mesh["tensor"] > 1 and not is_large and not library.has_faster_products():

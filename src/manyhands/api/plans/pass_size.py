@@ -19,24 +19,24 @@ from manyhands._internal.host import process_memory
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands.api.tasks.user_objects import count_parameters_B
 from manyhands.communication import get_transport
-from manyhands.data import Dataset
-from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.loaders.random_state import preserve
-from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
 from manyhands.launch import environment
-from manyhands.models import losses
-from manyhands.models.logits import has_auxiliary_loss
-from manyhands.models.pretrained import get_report
-from manyhands.models.pretrained.recomputation import find_recomputation_obstacle, has_batch_statistics
-from manyhands.plan import ResolvedPlan
-from manyhands.plan.context import get_worker_overhead_B
-from manyhands.plan.partitioning import build_cut
-from manyhands.prediction.large.layout import is_on_meta
-from manyhands.prediction.memory.liveness import compute_peak_B
-from manyhands.prediction.memory.passes import take_largest, trace_whole_pass
-from manyhands.task import Task, format_spec
+from manyhands.planning.prediction.large.layout import is_on_meta
+from manyhands.planning.prediction.memory.liveness import compute_peak_B
+from manyhands.planning.prediction.memory.passes import take_largest, trace_whole_pass
+from manyhands.tasks.data import Dataset
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
+from manyhands.tasks.data.loaders.random_state import preserve
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.tasks.models import losses
+from manyhands.tasks.models.logits import has_auxiliary_loss
+from manyhands.tasks.models.pretrained import get_report
+from manyhands.tasks.models.pretrained.recomputation import find_recomputation_obstacle, has_batch_statistics
 from manyhands.training.outline import count_optimizer_slots
+from manyhands.training.plan import ResolvedPlan
+from manyhands.training.plan.context import get_worker_overhead_B
+from manyhands.training.plan.partitioning import build_cut
+from manyhands.training.task import Task, format_spec
 
 #: The activations of a pass take at most so much, unless a single sample has more.
 MAX_PASS_B = 2**30

@@ -35,32 +35,32 @@ from manyhands.api.tasks.user_objects import (
     wrap_user_errors,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.data import Splits
-from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.stream import SampleStream
-from manyhands.engines.acceleration import end_process_acceleration
+from manyhands.engine.acceleration import end_process_acceleration
 from manyhands.errors import BadInput
 from manyhands.launch import environment
-from manyhands.launch.machine_facts import collect_machine_environment, equalize_threads
-from manyhands.launch.remaining_ranks import resolve_for_attempt
-from manyhands.models import losses
-from manyhands.models.pretrained import get_notes, is_pretrained
-from manyhands.models.pretrained.recomputation import find_recomputation_obstacle
-from manyhands.optim import optimizers, schedules
-from manyhands.optim.update_rules import is_supported_by_server
-from manyhands.plan import Plan, PlanEnvironment, PlanResolution, ResolvedPlan, parse_strategy
-from manyhands.plan.batch_norm import WORKER_STATISTICS
-from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
-from manyhands.plan.engines import AUTO, EAGER
-from manyhands.plan.shares import check_stream_shares
-from manyhands.task import Task, format_spec
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.tasks.models import losses
+from manyhands.tasks.models.pretrained import get_notes, is_pretrained
+from manyhands.tasks.models.pretrained.recomputation import find_recomputation_obstacle
+from manyhands.tasks.optim import optimizers, schedules
+from manyhands.tasks.optim.update_rules import is_supported_by_server
 from manyhands.training.checkpoints.migrations import read_run
 from manyhands.training.json_collectives import broadcast_value, decide_on_rank_zero
+from manyhands.training.machine_facts import collect_machine_environment, equalize_threads
 from manyhands.training.partitioning import fit_partitioning
+from manyhands.training.plan import Plan, PlanEnvironment, PlanResolution, ResolvedPlan, parse_strategy
+from manyhands.training.plan.batch_norm import WORKER_STATISTICS
+from manyhands.training.plan.default_workers import MIN_SAMPLES_PER_WORKER
+from manyhands.training.plan.engines import AUTO, EAGER
+from manyhands.training.plan.shares import check_stream_shares
+from manyhands.training.remaining_ranks import resolve_for_attempt
 from manyhands.training.sampling.sample_mixing import find_mixing, format_mixing_warning
+from manyhands.training.task import Task, format_spec
 
 if TYPE_CHECKING:
-    from manyhands.cluster import Cluster
+    from manyhands.planning.cluster import Cluster
 
 #: One logger for all API functions, so that a study can print a note once instead of once per run.
 log = logging.getLogger("manyhands.api")
@@ -288,7 +288,7 @@ class PlanResolver:
         That is computed from the links of the cluster, tried on the ranks of ``comm``, or tried here for a moment by
         workers on the plan's transport.
         """
-        from manyhands.prediction.auto import compressor_choice
+        from manyhands.planning.prediction.auto import compressor_choice
 
         def with_compressor(compress: str) -> PlanResolution:
             return self._resolve(dataclasses.replace(self.asked, compress=compress))
@@ -387,7 +387,7 @@ def resolve_engine(
     An engine that was requested is only checked. With ``comm``, the first rank decides for all (collective). A run that
     is resumed keeps its engine.
     """
-    from manyhands.prediction.auto import engine_choice
+    from manyhands.planning.prediction.auto import engine_choice
 
     plan = resolution.plan
     if plan.engine == EAGER:
@@ -443,7 +443,7 @@ def get_resumed_threads(stored: Mapping[str, Any]) -> int:
 
 def log_notes(notes: Sequence[str]) -> None:
     """Log notes for the user: the reason for ``engine=eager`` as information, all others as warnings."""
-    from manyhands.prediction.auto.engine_choice import EAGER_NOTE
+    from manyhands.planning.prediction.auto.engine_choice import EAGER_NOTE
 
     for note in notes:
         log.log(logging.INFO if note.startswith(EAGER_NOTE) else logging.WARNING, "%s", note)
@@ -454,8 +454,8 @@ def load_prediction_cluster(cluster: Cluster | str | os.PathLike[str] | None) ->
 
     None is this machine as `calibrate` measured it; if it was not measured, a laptop's speeds are assumed.
     """
-    from manyhands.cluster import Cluster, load
-    from manyhands.prediction import calibration
+    from manyhands.planning.cluster import Cluster, load
+    from manyhands.planning.prediction import calibration
 
     if cluster is not None:
         given_cluster = cluster if isinstance(cluster, Cluster) else load(cluster)
@@ -473,7 +473,7 @@ def load_prediction_cluster(cluster: Cluster | str | os.PathLike[str] | None) ->
 def build_uncalibrated_cluster() -> Cluster:
     """Return a `Cluster` for this machine without a calibration: its real cores and memory, with a laptop's speeds."""
     from manyhands._internal.quantity import Quantity
-    from manyhands.cluster import load
+    from manyhands.planning.cluster import load
 
     laptop, memory_B = load("laptop"), environment.get_memory_B()
     cores = Quantity(cpus.count_usable_cores(), "count", "the operating system")

@@ -18,16 +18,16 @@ from manyhands.api.plans.resolve_plan import PlanResolver, log, resolve_for_mach
 from manyhands.api.runs.run_workers import launch_run
 from manyhands.api.tasks.parsed_file import attach_samples
 from manyhands.communication import get_transport
-from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.add_worker_requests import JoinRequestInbox, open_inbox
 from manyhands.launch.groups.base import WorkerGroup
-from manyhands.plan import Plan, ResolvedPlan
-from manyhands.plan.partitioning import build_cut
-from manyhands.plan.shares import check_stream_shares, parse_proportions
+from manyhands.tasks.data.stream import SampleStream
 from manyhands.training.job import TrainRequest
 from manyhands.training.logging.status_files import record_failure
 from manyhands.training.partitioning import fit_partitioning
+from manyhands.training.plan import Plan, ResolvedPlan
+from manyhands.training.plan.partitioning import build_cut
+from manyhands.training.plan.shares import check_stream_shares, parse_proportions
 from manyhands.training.results import PAUSED, TAKEN_OVER, JoinRejected, RunHandover, RunOutcome
 from manyhands.training.run import RunOptions
 from manyhands.training.sampling import batchnorm_min_batch

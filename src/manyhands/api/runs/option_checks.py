@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands.errors import BadInput
-from manyhands.task import Task
 from manyhands.training.checkpoints.interval import parse_interval_s
+from manyhands.training.task import Task
 
 
 def check_run_options(

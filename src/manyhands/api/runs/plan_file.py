@@ -10,9 +10,9 @@ import torch
 from manyhands._internal.host import cpus
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.api.tasks.resumed_data import CHECKSUM_KEY, compute_checksum
-from manyhands.plan import Plan
-from manyhands.plan.defaults import Defaults, format_defaults
 from manyhands.training.checkpoints import migrations
+from manyhands.training.plan import Plan
+from manyhands.training.plan.defaults import Defaults, format_defaults
 
 
 def format_plan_file(decision: PlanResolver, run_options: Mapping[str, Any], inherited: Defaults) -> str:

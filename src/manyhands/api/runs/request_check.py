@@ -10,15 +10,14 @@ from torch import nn
 
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.communication.communicator import Communicator
-from manyhands.data import Splits
-from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.loaders.random_state import SeededScope
-from manyhands.data.stream import SampleStream
-from manyhands.optim import optimizers, schedules
-from manyhands.plan import ResolvedPlan
-from manyhands.task import Task, format_metric_specs
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
+from manyhands.tasks.data.loaders.random_state import SeededScope
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.tasks.optim import optimizers, schedules
 from manyhands.training import callbacks as callback_objects
 from manyhands.training.json_collectives import broadcast_value
+from manyhands.training.plan import ResolvedPlan
 from manyhands.training.rank_checks.settings import (
     RankSettings,
     check_same_samples,
@@ -32,6 +31,7 @@ from manyhands.training.rank_checks.settings import (
     warn_of_hash_seeds,
 )
 from manyhands.training.run import RunOptions
+from manyhands.training.task import Task, format_metric_specs
 
 #: Options of a run that decide when ranks synchronize. The others concern one host, or only what rank 0 writes.
 _COMMON_OPTIONS = ("evaluate", "checkpoint", "keep_best", "patience")

@@ -33,8 +33,7 @@ from manyhands.launch.interruption import (
 )
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.models.pretrained import is_pretrained
-from manyhands.plan import ResolvedPlan, count_server_ranks
+from manyhands.tasks.models.pretrained import is_pretrained
 from manyhands.training.checkpoints.checkpoint import parse_step
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct, observe_folders, reject_together
 from manyhands.training.checkpoints.model_record import MODEL_FILES
@@ -46,6 +45,7 @@ from manyhands.training.logging.run_log import EVENTS, METRICS, SUMMARY
 from manyhands.training.logging.status_files import list_foreign_status
 from manyhands.training.logging.trace import check_writable
 from manyhands.training.logging.trackers import IDS_FILE
+from manyhands.training.plan import ResolvedPlan, count_server_ranks
 from manyhands.training.results import HALTED, RunHandover, RunOutcome
 from manyhands.training.run import ResumePoint, RunOptions
 

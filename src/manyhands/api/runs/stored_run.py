@@ -18,13 +18,13 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.errors import BadInput
 from manyhands.launch import environment
-from manyhands.plan import Plan
-from manyhands.strategies.common.step_sync import all_gather_json
+from manyhands.parallel.strategies.common.step_sync import all_gather_json
 from manyhands.training.checkpoints.host_folders import join_distinct, reject_together
 from manyhands.training.checkpoints.lineage import check_one_run
 from manyhands.training.checkpoints.newest import make_spare_folder, survey_folders
 from manyhands.training.checkpoints.save_and_resume import PLAN_FILES
 from manyhands.training.json_collectives import broadcast_value
+from manyhands.training.plan import Plan
 
 
 @contextlib.contextmanager

@@ -12,18 +12,18 @@ import torch
 from manyhands.api.plans.resolve_plan import PlanResolver, log
 from manyhands.api.tasks.baseline import TrivialBaseline, compute_baseline
 from manyhands.api.tasks.held_out import LinearBaseline, compute_r2, score_linear_model
-from manyhands.data.user_files.overlap import TrainingOverlap
-from manyhands.interfaces import Measurement, load_state
-from manyhands.models.loss_counts import remove_label_rule
-from manyhands.models.multiple_inputs import remove_unpack_hook
-from manyhands.models.pretrained import is_pretrained, prepare_for_use
-from manyhands.plan import Plan
-from manyhands.task import Task
+from manyhands.parallel.interfaces import Measurement, load_state
+from manyhands.tasks.data.user_files.overlap import TrainingOverlap
+from manyhands.tasks.models.loss_counts import remove_label_rule
+from manyhands.tasks.models.multiple_inputs import remove_unpack_hook
+from manyhands.tasks.models.pretrained import is_pretrained, prepare_for_use
 from manyhands.training.attribute_changes import load_changes
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten
 from manyhands.training.checkpoints.final_weights import assign_state, map_final_weights
 from manyhands.training.evaluation.best import BestEvaluation
+from manyhands.training.plan import Plan
 from manyhands.training.results import RunOutcome
+from manyhands.training.task import Task
 
 
 @dataclass(frozen=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from manyhands.data import Splits
-from manyhands.data.user_files.options import REGRESSION_LOSS
-from manyhands.data.user_files.samples import get_targets
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.user_files.options import REGRESSION_LOSS
+from manyhands.tasks.data.user_files.samples import get_targets
 
 
 class TrivialBaseline(NamedTuple):

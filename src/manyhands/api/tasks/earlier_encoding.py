@@ -10,14 +10,14 @@ from torch import nn
 
 from manyhands._internal.probe import probe
 from manyhands._internal.signal_errors import unless_signaled
-from manyhands.data import Splits
-from manyhands.data.user_files.options import VERSION
-from manyhands.data.user_files.reader import read_file
-from manyhands.data.user_files.spec import complete_file_spec, parse_file_spec
 from manyhands.errors import BadInput
-from manyhands.models.factory import has_parameter_values, is_built_in
-from manyhands.replica.passes import get_model_arguments
-from manyhands.task import Task
+from manyhands.parallel.replica.passes import get_model_arguments
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.user_files.options import VERSION
+from manyhands.tasks.data.user_files.reader import read_file
+from manyhands.tasks.data.user_files.spec import complete_file_spec, parse_file_spec
+from manyhands.tasks.models.factory import has_parameter_values, is_built_in
+from manyhands.training.task import Task
 
 
 def fit_encoding_to_model(task: Task, model: nn.Module, splits: Splits) -> tuple[Task, Splits, tuple[str, ...]]:

@@ -20,14 +20,14 @@ from manyhands._internal.probe import preserve_generators
 from manyhands._internal.timing import use_torch_threads
 from manyhands._internal.torch_compat.optimizers import mark_stepped
 from manyhands.api.tasks.recipes import LINEAR_MODEL, format_schedule
-from manyhands.data import Dataset, Splits
-from manyhands.data.user_files.options import REGRESSION_LOSS
-from manyhands.data.user_files.samples import get_targets
-from manyhands.engines.patches.optimizer_step import use_native_update
-from manyhands.models import build
-from manyhands.models.factory import is_built_in
-from manyhands.optim import optimizers, schedules
-from manyhands.task import Task
+from manyhands.engine.patches.optimizer_step import use_native_update
+from manyhands.tasks.data import Dataset, Splits
+from manyhands.tasks.data.user_files.options import REGRESSION_LOSS
+from manyhands.tasks.data.user_files.samples import get_targets
+from manyhands.tasks.models import build
+from manyhands.tasks.models.factory import is_built_in
+from manyhands.tasks.optim import optimizers, schedules
+from manyhands.training.task import Task
 
 #: A trial takes at most so many rows and so many of their numbers. More rows are rarely overfitted within a few epochs.
 MAX_ROWS, MAX_NUMBERS = 30_000, 25_000_000

@@ -16,15 +16,15 @@ from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.probe import probe
 from manyhands.api.tasks.user_objects import wrap_user_errors
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.data import Splits
-from manyhands.data.sequences import has_token_targets
 from manyhands.errors import BadInput, UnknownName
-from manyhands.models import losses, metric_functions, metrics
-from manyhands.models.accuracy import AccuracyCounter, LossUsageRecorder, infer_target_format
-from manyhands.task import Task, format_metric_specs
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.sequences import has_token_targets
+from manyhands.tasks.models import losses, metric_functions, metrics
+from manyhands.tasks.models.accuracy import AccuracyCounter, LossUsageRecorder, infer_target_format
 from manyhands.training.evaluation.best import EMA_SUFFIX
 from manyhands.training.evaluation.evaluator import MIN_CHUNK_SIZE, NO_CLASSES_REASON, format_unreachable_target
 from manyhands.training.evaluation.metric_sums import MetricAccumulator
+from manyhands.training.task import Task, format_metric_specs
 
 
 @dataclasses.dataclass(frozen=True)

@@ -21,11 +21,11 @@ import safetensors.torch
 
 from manyhands._internal.host import system
 from manyhands._internal.state_tree import decode, encode
-from manyhands.data import Arrays, Splits, load
-from manyhands.data.loading import PreloadedSpec, log_source
-from manyhands.data.sequences import RaggedRows, TokenSequences
-from manyhands.data.user_files.spec import get_spec_kind, parse_file_spec
-from manyhands.task import Task
+from manyhands.tasks.data import Arrays, Splits, load
+from manyhands.tasks.data.loading import PreloadedSpec, log_source
+from manyhands.tasks.data.sequences import RaggedRows, TokenSequences
+from manyhands.tasks.data.user_files.spec import get_spec_kind, parse_file_spec
+from manyhands.training.task import Task
 
 _PARSED_KINDS = ("table", "records")
 _RECORDS: dict[str, type] = {kind.__name__: kind for kind in (Splits, RaggedRows, TokenSequences)}

@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from manyhands._internal.model_names import EXPORTED_SPEC
-from manyhands.data import Splits, datasets
-from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.stream import SampleStream
 from manyhands.errors import InvalidPlan
-from manyhands.models.pretrained import get_report, is_pretrained
-from manyhands.optim.optimizers import with_lr
-from manyhands.task import Task, UnnamedBatchSize, UnnamedModel, UnnamedOptimizer, format_spec
+from manyhands.tasks.data import Splits, datasets
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.tasks.models.pretrained import get_report, is_pretrained
+from manyhands.tasks.optim.optimizers import with_lr
+from manyhands.training.task import Task, UnnamedBatchSize, UnnamedModel, UnnamedOptimizer, format_spec
 
 
 class Recipe(NamedTuple):

@@ -11,11 +11,11 @@ from typing import Any
 import torch
 
 from manyhands._internal.tensor_trees import list_tensors
-from manyhands.data import Arrays, Splits
-from manyhands.data.user_files.options import VERSION
-from manyhands.data.user_files.reader import read_description
-from manyhands.data.user_files.spec import complete_file_spec, parse_file_spec
-from manyhands.task import Task
+from manyhands.tasks.data import Arrays, Splits
+from manyhands.tasks.data.user_files.options import VERSION
+from manyhands.tasks.data.user_files.reader import read_description
+from manyhands.tasks.data.user_files.spec import complete_file_spec, parse_file_spec
+from manyhands.training.task import Task
 
 #: The key of `compute_checksum` in the ``[machine]`` table of ``plan.toml``.
 CHECKSUM_KEY = "data_checksum"

@@ -16,31 +16,31 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
-from manyhands import models
 from manyhands._internal.limits import MAX_PARAMETER_TENSORS
 from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.number_checks import check_memory
 from manyhands._internal.probe import probe
 from manyhands._internal.tensor_trees import list_tensors
-from manyhands.data import Splits
-from manyhands.data.dataset import CollatedDataset
-from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.stream import SampleStream
-from manyhands.data.user_files.known import OTHER_INPUTS
 from manyhands.errors import BadInput, FactoryFailed, ManyhandsError
 from manyhands.launch import environment
 from manyhands.launch.failure_reports import format_user_traceback
-from manyhands.models.factory import (
+from manyhands.parallel.replica.passes import get_model_arguments
+from manyhands.tasks import models
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.dataset import CollatedDataset
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.tasks.data.user_files.known import OTHER_INPUTS
+from manyhands.tasks.models.factory import (
     ModelFactory,
     adapt_to_data,
     build_on_meta,
     has_parameter_values,
     is_building_on_meta,
 )
-from manyhands.models.pretrained import SpecWithSample, attach_sample
-from manyhands.replica.passes import get_model_arguments
-from manyhands.task import Task, format_spec
+from manyhands.tasks.models.pretrained import SpecWithSample, attach_sample
 from manyhands.training.run import DataSeed
+from manyhands.training.task import Task, format_spec
 
 #: A model is counted and predicted on the meta device from this size. Smaller ones are spared its imports.
 DRY_RUN_FROM_B = 2**28
@@ -77,8 +77,8 @@ def build_model_and_data(
     The model will hold the result. torch's random generator is left as it was. ``builder`` replaces
     `build_within_limits`.
     """
-    from manyhands import data
-    from manyhands.data.loading import reopen_data
+    from manyhands.tasks import data
+    from manyhands.tasks.data.loading import reopen_data
 
     seed = task.seed if data_seed == "task" else data_seed
     generator = torch.get_rng_state()

@@ -25,33 +25,33 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import SINGLE_WORKER
-from manyhands.data.loaders import random_state
 from manyhands.errors import BadInput, DeadlineExceeded
-from manyhands.interfaces import Measurement
 from manyhands.launch import environment
-from manyhands.parallelism.pipeline.options import choose_host_schedule
-from manyhands.plan import Plan, PlanResolution, ResolvedPlan, resolve
-from manyhands.plan.shares import EQUAL_SHARES, HOST_SHARES
-from manyhands.prediction.context import PredictionContext
-from manyhands.prediction.host_advice import HostAdvice
-from manyhands.prediction.hosts import choice, measurement
-from manyhands.prediction.hosts.advice import advise_on_hosts
-from manyhands.prediction.large.layout import is_on_meta
-from manyhands.prediction.search.findings import SamplesToTarget, SearchState
-from manyhands.prediction.search.memory_filter import to_plain_plan
-from manyhands.prediction.search.ranking import Ranked, Ranking
-from manyhands.prediction.search.space import SearchSpace
-from manyhands.prediction.step_time import Prediction, predict_plan_memory
-from manyhands.prediction.step_time.step import MAX_PROFILED_WORKERS, MAX_SIMULATED_STEPS
-from manyhands.prediction.step_time.step_cost import lengthen_run
-from manyhands.strategies.common.step_sync import all_gather_json
-from manyhands.task import format_spec
+from manyhands.parallel.interfaces import Measurement
+from manyhands.parallel.partitions.pipeline.options import choose_host_schedule
+from manyhands.parallel.strategies.common.step_sync import all_gather_json
+from manyhands.planning.prediction.context import PredictionContext
+from manyhands.planning.prediction.host_advice import HostAdvice
+from manyhands.planning.prediction.hosts import choice, measurement
+from manyhands.planning.prediction.hosts.advice import advise_on_hosts
+from manyhands.planning.prediction.large.layout import is_on_meta
+from manyhands.planning.prediction.search.findings import SamplesToTarget, SearchState
+from manyhands.planning.prediction.search.memory_filter import to_plain_plan
+from manyhands.planning.prediction.search.ranking import Ranked, Ranking
+from manyhands.planning.prediction.search.space import SearchSpace
+from manyhands.planning.prediction.step_time import Prediction, predict_plan_memory
+from manyhands.planning.prediction.step_time.step import MAX_PROFILED_WORKERS, MAX_SIMULATED_STEPS
+from manyhands.planning.prediction.step_time.step_cost import lengthen_run
+from manyhands.tasks.data.loaders import random_state
 from manyhands.training.json_collectives import decide_on_rank_zero
 from manyhands.training.logging.quiet import suppress_warnings
 from manyhands.training.partitioning import fit_partitioning
+from manyhands.training.plan import Plan, PlanResolution, ResolvedPlan, resolve
+from manyhands.training.plan.shares import EQUAL_SHARES, HOST_SHARES
 from manyhands.training.run import RunOptions
 from manyhands.training.sampling.auto_shares import has_local_batchnorm
 from manyhands.training.sampling.sample_mixing import find_mixing
+from manyhands.training.task import format_spec
 
 #: Each host searches its best plan of its own for this many seconds or, if steps are slow, this many times as long as
 #: it took to time them on all ranks. It ends earlier if the answer is clear.

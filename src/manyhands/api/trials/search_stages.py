@@ -20,24 +20,24 @@ from collections.abc import Iterator, Sequence
 from manyhands.api.plans.model_size import explain_slower_engine
 from manyhands.api.trials import trial_run
 from manyhands.communication.transports import SINGLE_WORKER
-from manyhands.data.loaders import random_state
 from manyhands.errors import ManyhandsError
 from manyhands.launch import environment
-from manyhands.models import metric_functions
-from manyhands.plan import PlanResolution, ResolvedPlan
-from manyhands.plan.engines import EAGER, find_engine_problems
-from manyhands.plan.partitioning import build_cut
-from manyhands.prediction.auto import engine_choice
-from manyhands.prediction.context import PredictionContext
-from manyhands.prediction.search import race, ranker
-from manyhands.prediction.search.findings import SearchState
-from manyhands.prediction.search.memory_filter import to_plain_plan
-from manyhands.prediction.search.ranking import Ranked, get_sort_key
-from manyhands.prediction.search.target import LearningRun
-from manyhands.prediction.step_time.extrapolation import ShortRun, extrapolate_runs
-from manyhands.simulation.scaling.target import MetricTarget
+from manyhands.planning.prediction.auto import engine_choice
+from manyhands.planning.prediction.context import PredictionContext
+from manyhands.planning.prediction.search import race, ranker
+from manyhands.planning.prediction.search.findings import SearchState
+from manyhands.planning.prediction.search.memory_filter import to_plain_plan
+from manyhands.planning.prediction.search.ranking import Ranked, get_sort_key
+from manyhands.planning.prediction.search.target import LearningRun
+from manyhands.planning.prediction.step_time.extrapolation import ShortRun, extrapolate_runs
+from manyhands.planning.simulation.scaling.target import MetricTarget
+from manyhands.tasks.data.loaders import random_state
+from manyhands.tasks.models import metric_functions
 from manyhands.training.evaluation.best import BUILTIN_METRICS, get_metric_value
 from manyhands.training.partitioning import fit_partitioning
+from manyhands.training.plan import PlanResolution, ResolvedPlan
+from manyhands.training.plan.engines import EAGER, find_engine_problems
+from manyhands.training.plan.partitioning import build_cut
 
 #: The seconds of steps in a plan's first run, which only has to show whether it is far behind, and in later ones.
 FIRST_RUN_S, RUN_S = 0.06, 0.12

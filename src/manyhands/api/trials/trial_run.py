@@ -17,22 +17,22 @@ from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.probe import probe
 from manyhands.api.runs.run_workers import launch_run
 from manyhands.communication import get_transport
-from manyhands.data.loading import reopen_data
-from manyhands.engines.native import stop_native_engine
-from manyhands.interfaces import Measurement
+from manyhands.engine.native import stop_native_engine
 from manyhands.launch import environment
-from manyhands.plan import ResolvedPlan
-from manyhands.prediction.context import PredictionContext
-from manyhands.prediction.large.layout import is_on_meta
-from manyhands.prediction.step_time.extrapolation import ShortRun
-from manyhands.prediction.step_time.step import MAX_PROFILED_WORKERS
-from manyhands.task import Task
+from manyhands.parallel.interfaces import Measurement
+from manyhands.planning.prediction.context import PredictionContext
+from manyhands.planning.prediction.large.layout import is_on_meta
+from manyhands.planning.prediction.step_time.extrapolation import ShortRun
+from manyhands.planning.prediction.step_time.step import MAX_PROFILED_WORKERS
+from manyhands.tasks.data.loading import reopen_data
 from manyhands.training.job import TrainRequest
 from manyhands.training.logging.quiet import suppress_warnings
+from manyhands.training.plan import ResolvedPlan
 from manyhands.training.results import RunOutcome
 from manyhands.training.run import RunOptions
 from manyhands.training.sampling.to_gpu import is_tensor_backed
 from manyhands.training.short_run import MAX_STEPS
+from manyhands.training.task import Task
 
 #: The number of runs per prediction, and the seconds of steps in each.
 TRIAL_RUNS, RUN_S = 5, 0.2

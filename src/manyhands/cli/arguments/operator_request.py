@@ -11,7 +11,6 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from manyhands import models
 from manyhands._internal import timing
 from manyhands._internal.host import process_memory
 from manyhands._internal.limits import MAX_THREADS
@@ -19,16 +18,17 @@ from manyhands._internal.number_checks import check_integer
 from manyhands._internal.probe import probe
 from manyhands.api.tasks.user_objects import build_model_and_data, build_within_limits, wrap_user_errors
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.data import Splits
+from manyhands.engine.operators.tuning.deadline import DeadlineResult, check_request, meet_deadline
+from manyhands.engine.operators.tuning.selection import TuningResult, parse_workspace_limit, tune
 from manyhands.errors import BadInput, DamagedFile
-from manyhands.interfaces import slice_samples
-from manyhands.models import losses
-from manyhands.models.factory import materialize_and_check
-from manyhands.operators.tuning.deadline import DeadlineResult, check_request, meet_deadline
-from manyhands.operators.tuning.selection import TuningResult, parse_workspace_limit, tune
-from manyhands.task import Task
+from manyhands.parallel.interfaces import slice_samples
+from manyhands.tasks import models
+from manyhands.tasks.data import Splits
+from manyhands.tasks.models import losses
+from manyhands.tasks.models.factory import materialize_and_check
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.evaluation.evaluator import evaluate
+from manyhands.training.task import Task
 
 #: The batch size that is measured.
 DEFAULT_BATCH_SIZE = 32

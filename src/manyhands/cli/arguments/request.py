@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any
 from manyhands._internal import files
 from manyhands.errors import BadInput, UnknownName
 from manyhands.launch import environment
-from manyhands.task import Task, UnnamedOptimizer, from_table
+from manyhands.training.task import Task, UnnamedOptimizer, from_table
 
 if TYPE_CHECKING:
-    from manyhands.plan import Plan
+    from manyhands.training.plan import Plan
 
 #: Keys of ``[run]``: how a run is evaluated, logged and saved.
 RUN_KEYS = ("evaluate", "checkpoint", "keep", "keep_best", "patience", "log")
@@ -45,13 +45,13 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
     """
     from manyhands import api
     from manyhands.launch.hosts.restart import read_attempt
-    from manyhands.launch.remaining_ranks import count_workers
-    from manyhands.optim import optimizers
-    from manyhands.plan import Plan
-    from manyhands.plan.batch_norm import WORKER_STATISTICS, get_default_batch_norm
-    from manyhands.plan.default_workers import FIXED_WORKERS
-    from manyhands.plan.shares import get_default_shares
+    from manyhands.tasks.optim import optimizers
     from manyhands.training.checkpoints import migrations
+    from manyhands.training.plan import Plan
+    from manyhands.training.plan.batch_norm import WORKER_STATISTICS, get_default_batch_norm
+    from manyhands.training.plan.default_workers import FIXED_WORKERS
+    from manyhands.training.plan.shares import get_default_shares
+    from manyhands.training.remaining_ranks import count_workers
 
     options = vars(args)
     file, task_table, plan_table, run = _load_base_config(options)
@@ -139,8 +139,8 @@ def _read_config(file: Path) -> tuple[dict[str, Any], dict[str, Any], dict[str, 
     Without ``[asked]`` no run wrote the file, and all of ``[plan]`` was asked for. ``[task]`` and ``[plan]`` come with
     the file's defaults filled in.
     """
-    from manyhands.plan.defaults import fill_defaults
     from manyhands.training.checkpoints import migrations
+    from manyhands.training.plan.defaults import fill_defaults
 
     try:
         text = files.read(file)

@@ -12,7 +12,7 @@ from manyhands.cli import output
 from manyhands.launch import environment
 
 if TYPE_CHECKING:
-    from manyhands.plan import Plan
+    from manyhands.training.plan import Plan
 
 
 def get_given_options(args: argparse.Namespace, *names: str) -> dict[str, Any]:
@@ -30,7 +30,7 @@ def is_first_rank() -> bool:
 
 def with_host_shares(plan: Plan, args: argparse.Namespace) -> Plan:
     """Return the plan with the shares that ``train --hosts`` would use, unless the options name others."""
-    from manyhands.plan.shares import EQUAL_SHARES, HOST_SHARES
+    from manyhands.training.plan.shares import EQUAL_SHARES, HOST_SHARES
 
     is_default = "shares" not in args and plan.shares == EQUAL_SHARES
     return dataclasses.replace(plan, shares=HOST_SHARES) if is_default else plan
@@ -60,7 +60,7 @@ def get_dry_run_settings(args: argparse.Namespace, program: str = "") -> dict[st
 
     At a terminal, ask for confirmation if existing files cannot be protected from the user's script.
     """
-    from manyhands.user_loop.dry_run import protection
+    from manyhands.scripts.user_loop.dry_run import protection
 
     settings: dict[str, Any] = {"unprotected": "unprotected" in args}
     if "no_progress" not in args and "quiet" not in args:

@@ -57,7 +57,7 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Replace this process by the user's script, or with ``--compare`` return the comparison."""
-    from manyhands.autostart import launcher
+    from manyhands.engine.autostart import launcher
 
     words = getattr(args, "words", [])
     command = words[1:] if words[:1] == ["--"] else words
@@ -92,9 +92,9 @@ def execute(args: argparse.Namespace) -> CommandResult:
 
 def _compare(args: argparse.Namespace, command: list[str], report: Path | None) -> CommandResult:
     with paused_gc():
+        from manyhands._internal.reports.json import render_json
         from manyhands.cli.documents.accelerate import build_document
-        from manyhands.reports.json import render_json
-        from manyhands.user_loop.compare import procedure
+        from manyhands.scripts.user_loop.compare import procedure
 
     settings = get_given_options(args, "is_module", "timeout_s") | get_dry_run_settings(args, command[0])
     comparison = procedure.compare(command, **settings)

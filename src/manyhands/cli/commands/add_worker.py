@@ -37,8 +37,8 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Ask a running job for one more worker, wait until it has joined, and report the step and the pause."""
+    from manyhands._internal.reports.document import Document
     from manyhands.launch.add_worker_requests import request_worker
-    from manyhands.reports.document import Document
 
     answer = request_worker(args.folder, **get_given_options(args, "timeout_s"))
     line = "A worker has joined at step {step}, after a pause of {pause_s:.2f} s; there are {workers} now."

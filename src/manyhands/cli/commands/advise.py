@@ -45,7 +45,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     """Time the user's training script, and report its measured or predicted speed-up with more workers."""
     with paused_gc():
         from manyhands.cli.documents.advise import build_document
-        from manyhands.user_loop.advise import procedure
+        from manyhands.scripts.user_loop.advise import procedure
 
     apply_cuda_option(args)
     settings = get_given_options(args, "workers", "seconds", "timeout_s")

@@ -44,9 +44,9 @@ def execute(args: argparse.Namespace) -> CommandResult:
     if "out" in args:
         _check_output(args.out)
     with paused_gc():
-        from manyhands.trained.model import load
+        from manyhands.api.trained.model import load
+    from manyhands._internal.reports.document import Document
     from manyhands.cli.answer_spool import AnswerSpool
-    from manyhands.reports.document import Document
     from manyhands.training.logging.progress import SampleProgress
 
     options = get_given_options(args, "max_tokens", "strict", "probabilities", "on_error")

@@ -56,8 +56,8 @@ def execute(args: argparse.Namespace) -> CommandResult:
     """Compare the user's script on several workers with one process; the exit status is 1 if they differ."""
     with paused_gc():
         from manyhands.cli.documents.check import build_document
-        from manyhands.plan import Plan
-        from manyhands.user_loop.check import procedure
+        from manyhands.scripts.user_loop.check import procedure
+        from manyhands.training.plan import Plan
 
     plan_options = get_given_options(args, *(name for name in vars(Plan()) if name != "timeout_s"))
     settings = get_given_options(args, "steps", "seed", "timeout_s") | get_dry_run_settings(args)

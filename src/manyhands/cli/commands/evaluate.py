@@ -15,7 +15,7 @@ from manyhands.cli.output import CommandResult
 from manyhands.errors import shorten
 
 if TYPE_CHECKING:
-    from manyhands.reports.table import Table
+    from manyhands._internal.reports.table import Table
 
 #: With more classes, the most frequent confusions are listed instead of the table.
 MAX_TABLE_CLASSES = 12
@@ -34,9 +34,9 @@ def add_options(parser: Parser) -> None:
 def execute(args: argparse.Namespace) -> CommandResult:
     """Score the model, and show the scores beside the baseline."""
     with paused_gc():
-        from manyhands.trained.model import load
-    from manyhands.data.user_files.overlap import TrainingOverlap
-    from manyhands.reports.document import Definitions, Document, Element, Section
+        from manyhands.api.trained.model import load
+    from manyhands._internal.reports.document import Definitions, Document, Element, Section
+    from manyhands.tasks.data.user_files.overlap import TrainingOverlap
     from manyhands.training.logging.progress import SampleProgress
 
     with output.redirect_stdout_to_stderr(True):  # a user's model may print
@@ -61,8 +61,8 @@ def _format_scores(scores: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _build_confusion_table(scores: dict[str, Any]) -> Table:
-    from manyhands.reports.table import Table
-    from manyhands.trained.scores import build_confusion
+    from manyhands._internal.reports.table import Table
+    from manyhands.api.trained.scores import build_confusion
 
     names = [shorten(name, 20) for name in scores["classes"]]
     if len(names) <= MAX_TABLE_CLASSES:

@@ -31,9 +31,9 @@ def add_options(parser: Parser) -> None:
 def execute(args: argparse.Namespace) -> CommandResult:
     """Export the model, and show how to open it."""
     with paused_gc():
-        from manyhands.trained.export import export
+        from manyhands.api.trained.export import export
     from manyhands._internal.model_names import parse_pretrained
-    from manyhands.reports.document import Definitions, Document, Section
+    from manyhands._internal.reports.document import Definitions, Document, Section
 
     description = export(args.run, args.folder, **get_given_options(args, "weights", "adapter"))
     folder, published = str(args.folder), parse_pretrained(description["model"])

@@ -60,7 +60,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     with paused_gc():
         from manyhands.cli.arguments.operator_request import tune_operators
         from manyhands.cli.documents.operators import build_deadline_document, build_tuning_document
-        from manyhands.operators.tuning.selection import TuningResult
+        from manyhands.engine.operators.tuning.selection import TuningResult
 
     result = tune_operators(args, None if "no_progress" in args else output.print_note)
     if isinstance(result, TuningResult):

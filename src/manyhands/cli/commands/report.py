@@ -29,12 +29,12 @@ def execute(args: argparse.Namespace) -> CommandResult:
         )
     import sqlite3  # noqa: F401  # before torch, as in `study`
 
-    from manyhands.studies.report.writing import rebuild_report
-    from manyhands.studies.result import build_document
+    from manyhands.research.studies.report.writing import rebuild_report
+    from manyhands.research.studies.result import build_document
 
     result = rebuild_report(args.folder)
     for path in getattr(args, "exports", ()):
-        from manyhands.studies import export
+        from manyhands.research.studies import export
 
         export.export(result.rows, path)
     return CommandResult(build_document(result))

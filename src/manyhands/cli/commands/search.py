@@ -89,7 +89,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     task, base, _ = build_task_and_plan(args)
     reached = None
     if "study" in args:
-        from manyhands.studies.analysis.target_samples import samples_to_target
+        from manyhands.research.studies.analysis.target_samples import samples_to_target
 
         reached = samples_to_target(args.study, task)
     space = {name: getattr(args, f"some_{name}") for name in SEARCH_SPACE_OPTIONS if f"some_{name}" in args}

@@ -70,8 +70,8 @@ def execute(args: argparse.Namespace) -> CommandResult:
     with paused_gc():
         import sqlite3  # noqa: F401  # before torch, which would load a libstdc++ that is too old for conda's SQLite
 
-        from manyhands.studies.result import build_document
-        from manyhands.studies.runner import rounds
+        from manyhands.research.studies.result import build_document
+        from manyhands.research.studies.runner import rounds
 
     task = get_given_options(args, *STUDY_TASK_OPTIONS)
     names = ("workers", "repeats", "quick", "simulate", "cluster", "budget_s", "data_dir")
@@ -90,9 +90,9 @@ def execute(args: argparse.Namespace) -> CommandResult:
 
 def _estimate_study(args: argparse.Namespace, settings: Mapping[str, Any]) -> CommandResult:
     """Estimate what a study would run and how long that takes."""
-    from manyhands.reports.document import Document
-    from manyhands.studies import store
-    from manyhands.studies.runner import duration, rounds
+    from manyhands._internal.reports.document import Document
+    from manyhands.research.studies import store
+    from manyhands.research.studies.runner import duration, rounds
 
     continues = "out" in args and "again" not in args and store.has_rows(args.out)
     planned_study = rounds.resolve_study(args.name, **settings)

@@ -57,7 +57,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     start_fork_server(args)
     with paused_gc():
         from manyhands import api
-    from manyhands.plan import Plan
+    from manyhands.training.plan import Plan
 
     with contextlib.ExitStack() as stack:
         if "resume" in args and "out" in args:

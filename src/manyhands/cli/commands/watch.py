@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.text import Text
 
-    from manyhands.reports.watch.snapshot import RunSnapshot
+    from manyhands.cli.watch.snapshot import RunSnapshot
 
 REFRESH_EVERY_S = 1.0
 #: How long the live view stays after a supervised run has stopped, since that may be restarted on other hosts.
@@ -45,10 +45,10 @@ def execute(args: argparse.Namespace) -> CommandResult:
     """Show the run until it ends or Ctrl-C is pressed, and leave the last view. The run itself is not affected."""
     from rich.console import Console
 
-    from manyhands.reports.document import Document
-    from manyhands.reports.watch.diagnosis import diagnose_run
-    from manyhands.reports.watch.screen import build_data
-    from manyhands.reports.watch.snapshot import read_snapshot
+    from manyhands._internal.reports.document import Document
+    from manyhands.cli.watch.diagnosis import diagnose_run
+    from manyhands.cli.watch.screen import build_data
+    from manyhands.cli.watch.snapshot import read_snapshot
 
     run = read_snapshot(args.folder, time.time())
     if "json" in args:
@@ -73,7 +73,7 @@ def is_over(run: RunSnapshot) -> bool:
 
 def follow_run(run: RunSnapshot, console: Console) -> RunSnapshot:
     """Redraw the run on the terminal's alternate screen until it is over or Ctrl-C; return the last snapshot."""
-    from manyhands.reports.watch.snapshot import ENDED_STATES, read_snapshot
+    from manyhands.cli.watch.snapshot import ENDED_STATES, read_snapshot
 
     with contextlib.suppress(KeyboardInterrupt), console.screen() as screen:
         while not is_over(run):
@@ -91,8 +91,8 @@ def follow_run(run: RunSnapshot, console: Console) -> RunSnapshot:
 def _render(run: RunSnapshot, console: Console, width: int, height: int | None = None) -> Text:
     from rich.text import Text
 
-    from manyhands.reports.watch.diagnosis import diagnose_run
-    from manyhands.reports.watch.screen import format_screen
+    from manyhands.cli.watch.diagnosis import diagnose_run
+    from manyhands.cli.watch.screen import format_screen
 
     is_ascii = console.options.ascii_only
     lines = format_screen(run, diagnose_run(run), width=max(width, 20), height=height, is_ascii=is_ascii)

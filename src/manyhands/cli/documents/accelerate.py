@@ -2,10 +2,10 @@
 
 import dataclasses
 
-from manyhands.reports.document import Document
-from manyhands.user_loop.check.verdict import format_error
-from manyhands.user_loop.compare.procedure import AccelerationComparison
-from manyhands.user_loop.compare.verdict import SnapshotDifference
+from manyhands._internal.reports.document import Document
+from manyhands.scripts.user_loop.check.verdict import format_error
+from manyhands.scripts.user_loop.compare.procedure import AccelerationComparison
+from manyhands.scripts.user_loop.compare.verdict import SnapshotDifference
 
 _OUTCOMES = {
     "equal": "the results agree",

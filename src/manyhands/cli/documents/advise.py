@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from manyhands.reports.document import Document, Element, Section
-from manyhands.reports.formatting import format_ms
-from manyhands.reports.table import Table
-from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice
+from manyhands._internal.reports.document import Document, Element, Section
+from manyhands._internal.reports.formatting import format_ms
+from manyhands._internal.reports.table import Table
+from manyhands.scripts.user_loop.advise.result import AdviceRow, ScriptAdvice
 
 
 def build_document(advice: ScriptAdvice) -> Document:

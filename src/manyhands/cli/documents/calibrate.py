@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from manyhands._internal.reports.document import Definitions, Document, Section
+from manyhands._internal.reports.formatting import format_bytes, format_seconds
 from manyhands.cli.documents.hosts import build_hosts_section
-from manyhands.cluster.measured import OperationCurve
-from manyhands.prediction.calibration import Calibration
-from manyhands.reports.document import Definitions, Document, Section
-from manyhands.reports.formatting import format_bytes, format_seconds
+from manyhands.planning.cluster.measured import OperationCurve
+from manyhands.planning.prediction.calibration import Calibration
 
 #: Operations shown for each transport, where measured.
 _SHOWN_OPERATIONS = ("all_reduce", "send", "barrier")

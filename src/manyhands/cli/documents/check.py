@@ -3,8 +3,8 @@
 import textwrap
 from typing import Any
 
-from manyhands.reports.document import Document
-from manyhands.user_loop.check.verdict import CheckVerdict, format_error
+from manyhands._internal.reports.document import Document
+from manyhands.scripts.user_loop.check.verdict import CheckVerdict, format_error
 
 LINE_WIDTH = 110
 

@@ -1,7 +1,7 @@
 """Present the findings of ``manyhands doctor``."""
 
-from manyhands.diagnostics.doctor import Diagnosis
-from manyhands.reports.document import Definitions, Document, Element, Section
+from manyhands._internal.reports.document import Definitions, Document, Element, Section
+from manyhands.cli.diagnostics.doctor import Diagnosis
 
 _MARKS = {True: "+", False: "-", None: " "}
 

@@ -11,15 +11,15 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from manyhands._internal.host.identity import is_launched_by_hosts
+from manyhands._internal.reports.document import Definitions, Document, Section
+from manyhands._internal.reports.formatting import format_bytes, format_count, format_seconds
 from manyhands.cli.documents.search import format_train_options, quote_for_shell
-from manyhands.cluster import Cluster
-from manyhands.prediction.hosts.measurement import format_hosts
-from manyhands.reports.document import Definitions, Document, Section
-from manyhands.reports.formatting import format_bytes, format_count, format_seconds
-from manyhands.task import Task
+from manyhands.planning.cluster import Cluster
+from manyhands.planning.prediction.hosts.measurement import format_hosts
+from manyhands.training.task import Task
 
 if TYPE_CHECKING:
-    from manyhands.prediction.host_advice import HostAdvice
+    from manyhands.planning.prediction.host_advice import HostAdvice
 
 #: Options that the command repeats, beside those named after a field of `Task`.
 _REPEATED_OPTIONS = ("lr", "config", "data_dir", "fetchers")

@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 
 from manyhands._internal.grammar import format_value
-from manyhands.diagnostics.listing import NOTES_BY_KIND, EntryDetails
-from manyhands.reports.document import Definitions, Document, Element, Section
+from manyhands._internal.reports.document import Definitions, Document, Element, Section
+from manyhands.cli.diagnostics.listing import NOTES_BY_KIND, EntryDetails
 
 
 def build_names_document(names_by_kind: Mapping[str, Sequence[str]]) -> Document:

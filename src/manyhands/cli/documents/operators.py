@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from manyhands.operators.tuning.deadline import DeadlineResult
-from manyhands.operators.tuning.selection import TunedLayer, TuningResult
-from manyhands.reports.document import Document, Element, Section
-from manyhands.reports.formatting import format_bytes, format_count, format_seconds
-from manyhands.reports.table import Table
+from manyhands._internal.reports.document import Document, Element, Section
+from manyhands._internal.reports.formatting import format_bytes, format_count, format_seconds
+from manyhands._internal.reports.table import Table
+from manyhands.engine.operators.tuning.deadline import DeadlineResult
+from manyhands.engine.operators.tuning.selection import TunedLayer, TuningResult
 
 
 def build_tuning_document(model: str, tuning: TuningResult) -> Document:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from manyhands._internal.reports.document import Document, Element, Section
+from manyhands._internal.reports.formatting import format_bytes
+from manyhands._internal.reports.table import Table
 from manyhands.errors import BadInput
-from manyhands.reports.document import Document, Element, Section
-from manyhands.reports.formatting import format_bytes
-from manyhands.reports.table import Table
-from manyhands.task import Task, format_spec
 from manyhands.training.outline import Outline, WorkerOutline
+from manyhands.training.task import Task, format_spec
 
 #: How many workers are listed; the rest are only counted.
 MAX_WORKERS_SHOWN = 16
@@ -41,7 +41,7 @@ def _format_row(part: WorkerOutline) -> Sequence[str]:
 
 def write_drawing(outline: Outline, file: Path) -> None:
     """Draw the plan's weight shards and pipeline schedule to an SVG file; reject other file suffixes."""
-    from manyhands.reports import plan_picture
+    from manyhands.cli import plan_picture
 
     if file.suffix != ".svg":
         raise BadInput(f"--draw {file}: a drawing is an SVG file. Give a name that ends in .svg.")

@@ -7,19 +7,19 @@ import shlex
 from typing import TYPE_CHECKING
 
 from manyhands._internal.model_names import parse_pretrained
+from manyhands._internal.reports.document import Definitions, Document, Section
+from manyhands._internal.reports.formatting import format_bytes, format_count, format_seconds
 from manyhands.communication.payoff import HostPayoff
 from manyhands.communication.topology import Mesh
-from manyhands.interfaces import Measurement, StepParts
-from manyhands.reports.document import Definitions, Document, Section
-from manyhands.reports.formatting import format_bytes, format_count, format_seconds
-from manyhands.task import Task, format_spec
+from manyhands.parallel.interfaces import Measurement, StepParts
 from manyhands.training.logging.progress import format_rate
+from manyhands.training.task import Task, format_spec
 
 if TYPE_CHECKING:
     from manyhands.api import Result
-    from manyhands.prediction.memory.parts import WorkerMemory
-    from manyhands.prediction.step_time import Prediction
-    from manyhands.simulation.simulator import Simulation
+    from manyhands.planning.prediction.memory.parts import WorkerMemory
+    from manyhands.planning.prediction.step_time import Prediction
+    from manyhands.planning.simulation.simulator import Simulation
 
 SummaryRows = list[tuple[str, str]]
 
@@ -261,7 +261,7 @@ def _format_best_rows(result: Result) -> SummaryRows:
 
 def _describe_engine(result: Result) -> str:
     """Name the engine that computed the gradients, and what the machine lacks for a faster one."""
-    from manyhands.prediction.auto.engine_choice import EAGER_NOTE
+    from manyhands.planning.prediction.auto.engine_choice import EAGER_NOTE
 
     reasons = (note.removeprefix("engine=auto uses ") for note in result.notes if note.startswith(EAGER_NOTE))
     return next(reasons, result.plan.engine)

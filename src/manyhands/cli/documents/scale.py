@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 
 from manyhands._internal.grouping import group_by
-from manyhands.reports.document import (
+from manyhands._internal.reports.document import (
     Chart,
     Document,
     Element,
@@ -15,11 +15,11 @@ from manyhands.reports.document import (
     Sentences,
     Series,
 )
-from manyhands.reports.formatting import format_count, format_number, format_percent, format_seconds
-from manyhands.reports.html import PageFrame, render_page
-from manyhands.reports.table import Table
-from manyhands.simulation.scaling import Scaling, ScalingCurve, ScalingPoint
-from manyhands.simulation.scaling.sweep import MIN_DOUBLING_GAIN
+from manyhands._internal.reports.formatting import format_count, format_number, format_percent, format_seconds
+from manyhands._internal.reports.html import PageFrame, render_page
+from manyhands._internal.reports.table import Table
+from manyhands.planning.simulation.scaling import Scaling, ScalingCurve, ScalingPoint
+from manyhands.planning.simulation.scaling.sweep import MIN_DOUBLING_GAIN
 
 
 def build_document(scaling: Scaling) -> Document:

@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING
 
 import torch
 
+from manyhands._internal.reports.document import Document, Element, Section
+from manyhands._internal.reports.formatting import format_bytes, format_count, format_seconds
+from manyhands._internal.reports.table import Table
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import SIMULATED, SINGLE_WORKER
 from manyhands.communication.transports import choose_default_transport as default_transport
-from manyhands.plan import Plan
-from manyhands.plan.engines import AUTO, EAGER
-from manyhands.prediction.search import ranking
-from manyhands.prediction.search.ranking import (
+from manyhands.planning.prediction.search import ranking
+from manyhands.planning.prediction.search.ranking import (
     MAX_SHOWN_PLANS,
     Ranked,
     Ranking,
@@ -22,14 +23,13 @@ from manyhands.prediction.search.ranking import (
     find_bottleneck,
     group_by_reason,
 )
-from manyhands.reports.document import Document, Element, Section
-from manyhands.reports.formatting import format_bytes, format_count, format_seconds
-from manyhands.reports.table import Table
-from manyhands.simulation.scaling.sweep import MIN_DOUBLING_GAIN
-from manyhands.task import Task, format_spec
+from manyhands.planning.simulation.scaling.sweep import MIN_DOUBLING_GAIN
+from manyhands.training.plan import Plan
+from manyhands.training.plan.engines import AUTO, EAGER
+from manyhands.training.task import Task, format_spec
 
 if TYPE_CHECKING:
-    from manyhands.studies.analysis.target_samples import StudySampleCounts
+    from manyhands.research.studies.analysis.target_samples import StudySampleCounts
 
 #: How many plans with unknown sample efficiency are printed.
 MAX_UNRANKED_SHOWN = 5

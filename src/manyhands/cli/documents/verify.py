@@ -1,8 +1,8 @@
 """Present the result of ``manyhands verify``."""
 
-from manyhands.diagnostics.verify import BATCH_SIZE, STEPS, StrategyCheck, VerificationReport
-from manyhands.reports.document import Document
-from manyhands.reports.table import Table
+from manyhands._internal.reports.document import Document
+from manyhands._internal.reports.table import Table
+from manyhands.cli.diagnostics.verify import BATCH_SIZE, STEPS, StrategyCheck, VerificationReport
 
 _HEADER = ("strategy", "transport", "workers", "promise", "difference", "replicas", "bytes a step", "result")
 _LEFT_ALIGNED = frozenset(map(_HEADER.index, ("strategy", "transport", "promise", "replicas", "result")))

@@ -6,12 +6,12 @@ import dataclasses
 import functools
 from typing import Any
 
+from manyhands._internal.reports.document import Definitions, Document, Element, Section
 from manyhands.cli.output import CommandResult
 from manyhands.launch.hosts import checks, links
 from manyhands.launch.hosts.channel import run_in_background
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.launch.hosts.supervisor import HostSupervisor
-from manyhands.reports.document import Definitions, Document, Element, Section
 
 
 def diagnose_hosts(supervisor: HostSupervisor) -> CommandResult:

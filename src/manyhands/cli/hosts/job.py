@@ -26,11 +26,10 @@ from manyhands._internal import files, local_imports
 from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_local_path
 from manyhands._internal.model_names import name_model_folder
 from manyhands._internal.own_files import is_foreign, reject_foreign
-from manyhands.autostart.launcher import check_program, list_python_options
 from manyhands.cli.hosts.folders import walk_folder
 from manyhands.cli.hosts.variables import read_variables
 from manyhands.communication.topology import parse_mesh
-from manyhands.data.user_files.spec import is_path, parse_file_spec
+from manyhands.engine.autostart.launcher import check_program, list_python_options
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.files.names import format_names, is_below, iter_parents
@@ -42,9 +41,10 @@ from manyhands.launch.hosts.job import (
     InputFiles,
     iter_path_candidates,
 )
-from manyhands.sweeps.sweep import ScriptSweep
-from manyhands.task import Task
-from manyhands.user_loop.run.source import ScriptSource, check_script
+from manyhands.scripts.sweeps.sweep import ScriptSweep
+from manyhands.scripts.user_loop.run.source import ScriptSource, check_script
+from manyhands.tasks.data.user_files.spec import is_path, parse_file_spec
+from manyhands.training.task import Task
 
 log = logging.getLogger(__name__)
 
@@ -126,7 +126,7 @@ def build_sweep_job(options: Mapping[str, Any], sweep: ScriptSweep, out: Path) -
         hosts=options["hosts"],
         inputs=collector.build(),
         variables=dict(sweep.variables) | read_variables(options) | _list_links(options),
-        entry="manyhands.sweeps.spool",
+        entry="manyhands.scripts.sweeps.spool",
         grace_s=_read_grace_s(options),
         has_peers=False,
     )
@@ -221,7 +221,7 @@ def _build_request(command: str, settings: Mapping[str, Any]) -> WorkerRequest:
     # The model is unknown here, and so is whether more workers would learn the same. Each host gets one.
     limit = {"check": 2, "advise": 1, "run": 1, "train": 1, "predict": 1, "search": 1}.get(command)
     if command == "search" and "batch_per_worker" not in settings:  # which compares more with one on each host
-        from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
+        from manyhands.training.plan.default_workers import MIN_SAMPLES_PER_WORKER
 
         batch_size = get_count("batch_size") or Task(model=settings.get("model", Task.model)).batch_size
         limit = batch_size // MIN_SAMPLES_PER_WORKER
@@ -238,8 +238,8 @@ def _build_request(command: str, settings: Mapping[str, Any]) -> WorkerRequest:
 def _count_least_ranks(settings: Mapping[str, Any], stored_workers: int | None) -> int:
     """Return the workers and servers that a plan has on any machine. The ranks report mistakes."""
     if named := {name: settings[name] for name in ("strategy", "compress", "shard") if name in settings}:
-        from manyhands.plan import Plan, PlanEnvironment, parse_strategy  # which imports torch
-        from manyhands.plan.default_workers import count_default_workers
+        from manyhands.training.plan import Plan, PlanEnvironment, parse_strategy  # which imports torch
+        from manyhands.training.plan.default_workers import count_default_workers
 
         with contextlib.suppress(BadInput):
             plan = Plan(**named)

@@ -13,10 +13,10 @@ import sys
 from manyhands import cli
 from manyhands._internal.host import placement, system
 from manyhands._internal.host_paths import LINKS_VARIABLE, link_sent_paths
-from manyhands.autostart.launcher import list_python_words
-from manyhands.autostart.record import StartRecord, format_cpus
 from manyhands.cli import options
 from manyhands.cli.commands import run
+from manyhands.engine.autostart.launcher import list_python_words
+from manyhands.engine.autostart.record import StartRecord, format_cpus
 from manyhands.launch import environment
 from manyhands.launch.hosts.events import NOTICE_VARIABLE, notify_supervisor
 from manyhands.launch.hosts.files.originals import find_original
@@ -27,7 +27,7 @@ from manyhands.launch.interruption import interrupt_on_sigterm
 _TRAINING_MODULES = "manyhands.training.preload", "manyhands.communication.transports.gloo.communicator"
 #: What the ranks of a command import anyway. Those of `run` are new Pythons, and torch only counts the GPUs here.
 _PRELOADED = {
-    "run": ("torch", "manyhands.user_loop.run.source"),
+    "run": ("torch", "manyhands.scripts.user_loop.run.source"),
     "train": (*_TRAINING_MODULES, "manyhands.api.train", "manyhands.cli.documents.run_summary"),
 }
 
@@ -53,7 +53,7 @@ def _count_threads(given: int) -> int:
 
 def _become_script(args: argparse.Namespace) -> int:
     """Replace this process by ``python script.py``."""
-    from manyhands.user_loop.run.source import ScriptSource
+    from manyhands.scripts.user_loop.run.source import ScriptSource
 
     given = {name: x for name, x in run.get_options(args).items() if name != "workers"}  # those are on all hosts
     is_for_torchrun, threads = bool(os.environ.get(TORCHRUN_VARIABLE)), _count_threads(given.get("threads", 0))
@@ -67,7 +67,7 @@ def _become_script(args: argparse.Namespace) -> int:
         "edited": args.program if original else "",
     }
     record = StartRecord(
-        role="manyhands.user_loop.run.rank:attach",
+        role="manyhands.scripts.user_loop.run.rank:attach",
         settings=json.dumps(settings),
         cpus="" if ScriptSource(args.program, is_module=is_module).places_itself else format_cpus(),
         threads=str(threads),
@@ -99,8 +99,8 @@ def main(arguments: list[str]) -> int:
     if arguments[0] == "run":
         return _become_script(options.parse(arguments))
     from manyhands.communication.transports.torch_distributed.store_socket import confine_store
-    from manyhands.data.loaders.random_state import seed_all
     from manyhands.launch.hosts.remote.failures import report_failure
+    from manyhands.tasks.data.loaders.random_state import seed_all
 
     seed_all(choose_seed())  # forked ranks would otherwise all draw the numbers of their parent
     sys.argv = ["manyhands", *arguments]

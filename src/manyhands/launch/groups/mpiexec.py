@@ -17,9 +17,9 @@ from typing import Any
 
 from manyhands._internal.host import socket_paths
 from manyhands._internal.host.placement import BINDING_VARIABLES
-from manyhands.autostart.launcher import list_python_words
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transports.mpi.launcher import MPI_MISMATCH_MESSAGE, build_environment, mpiexec
+from manyhands.engine.autostart.launcher import list_python_words
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.groups.process_group import FAILURE_GRACE_S, START_TIMEOUT_S, SubprocessGroup
 from manyhands.launch.groups.scripts import ScriptStart

@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from manyhands._internal.host import system
-from manyhands.autostart.record import StartRecord
 from manyhands.communication import get_transport
 from manyhands.communication.transport import Rendezvous
+from manyhands.engine.autostart.record import StartRecord
 from manyhands.launch.failure_reports import describe_exit_code
 from manyhands.launch.groups.process_group import RendezvousGroup
 from manyhands.launch.hash_seed import add_hash_seed

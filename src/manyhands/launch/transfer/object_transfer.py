@@ -31,7 +31,7 @@ from manyhands._internal.host import memory_file, quota, system
 from manyhands._internal.torch_compat.autograd import gradient_hooks
 from manyhands._internal.torch_compat.modules import BUFFER_TABLE, LOAD_PRE_HOOKS, PARAMETER_TABLE
 from manyhands._internal.torch_compat.storages import share_storage
-from manyhands.models.factory import register_gradient_hooks
+from manyhands.tasks.models.factory import register_gradient_hooks
 
 #: Tensors from this size on are not copied but get a descriptor, up to this many of them.
 MIN_SHARED_TENSOR_B, MAX_DESCRIPTORS = 2**20, 64

@@ -12,7 +12,7 @@ import torch
 
 from manyhands.communication.communicator import Communicator
 from manyhands.launch.transfer.messages import decode, encode
-from manyhands.strategies.common.step_sync import all_gather_rows
+from manyhands.parallel.strategies.common.step_sync import all_gather_rows
 from manyhands.training.json_collectives import gather
 
 #: The slowest link on which a chunk arrives within the communicator's timeout: 0.5 Mbit/s.

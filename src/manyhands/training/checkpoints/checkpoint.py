@@ -43,7 +43,7 @@ from torch import Tensor
 from manyhands._internal.host import system
 from manyhands._internal.state_tree import RESERVED_TENSOR_NAME, decode, encode
 from manyhands.errors import BadInput, DamagedFile, ManyhandsError
-from manyhands.models.weights import MappedTensors, list_stored_tensors
+from manyhands.tasks.models.weights import MappedTensors, list_stored_tensors
 from manyhands.training.checkpoints.manifest import EMA_FILE as EMA_FILE
 from manyhands.training.checkpoints.manifest import FORMAT as FORMAT
 from manyhands.training.checkpoints.manifest import MANIFEST_FILE as MANIFEST_FILE

@@ -15,10 +15,11 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from manyhands._internal.moved import update_paths
 from manyhands._internal.registry import get_module_name
 from manyhands.errors import BadInput
-from manyhands.task import Task, format_spec
 from manyhands.training.sampling.sampler import Cursor
+from manyhands.training.task import Task, format_spec
 
 #: Options that decide which state an optimizer keeps (torch 2.13: Adam, AdamW, RMSprop). SGD's momentum does not count:
 #: it may come into use later.
@@ -59,7 +60,7 @@ def _is_same_name(saved: Any, now: Any) -> bool:
     """
     if saved == now or not (isinstance(saved, str) and isinstance(now, str)):
         return bool(saved == now)
-    return any(
+    return update_paths(saved) == update_paths(now) or any(
         a.endswith(_MAIN_MODULE.sub(r"\1", b)) and _MAIN_MODULE.match(b) for a, b in ((saved, now), (now, saved))
     )
 
@@ -77,7 +78,9 @@ def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cur
         reject(
             "a data set of size", "n", "it is another data set.", f"Resume with the data set of that run, {alternative}"
         )
-    successor = saved["optimizer"].replace("torch.optim.Muon", "manyhands.optim.muon.Muon")  # it has the same state
+    successor = saved["optimizer"].replace(
+        "torch.optim.Muon", "manyhands.tasks.optim.muon.Muon"
+    )  # it has the same state
     if not _is_same_name(saved["optimizer"], now["optimizer"]) and successor != now["optimizer"]:
         reject(
             "optimizer",

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, UntypedStorage, nn
 
 from manyhands._internal.host import system
-from manyhands.interfaces import load_state
-from manyhands.models.deferred.tensor import replace_contents
-from manyhands.models.weights import list_stored_tensors
+from manyhands.parallel.interfaces import load_state
+from manyhands.tasks.models.deferred.tensor import replace_contents
+from manyhands.tasks.models.weights import list_stored_tensors
 from manyhands.training.checkpoints.parts import PartWriter
 from manyhands.training.checkpoints.tensor_file import write_with_holes
 from manyhands.training.checkpoints.whole_model import copy_local_ema_state

@@ -18,7 +18,7 @@ from typing import Any
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.errors import BadInput, CommunicationError
-from manyhands.strategies.common.step_sync import all_gather_json
+from manyhands.parallel.strategies.common.step_sync import all_gather_json
 
 log = logging.getLogger(__name__)
 

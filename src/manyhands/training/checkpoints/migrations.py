@@ -21,9 +21,10 @@ from manyhands._internal import files
 from manyhands._internal.grammar import format_description, format_value
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands.errors import BadInput
-from manyhands.interfaces import Strategy
-from manyhands.plan import Plan
-from manyhands.plan.defaults import (
+from manyhands.parallel.interfaces import Strategy
+from manyhands.training.checkpoints.schema import StrategyEntries
+from manyhands.training.plan import Plan
+from manyhands.training.plan.defaults import (
     ROLES,
     Defaults,
     OptionKey,
@@ -33,9 +34,8 @@ from manyhands.plan.defaults import (
     omit_defaults,
     parse_defaults,
 )
-from manyhands.plan.engines import AUTO, EAGER
-from manyhands.task import Task
-from manyhands.training.checkpoints.schema import StrategyEntries
+from manyhands.training.plan.engines import AUTO, EAGER
+from manyhands.training.task import Task
 
 FORMAT = 3
 

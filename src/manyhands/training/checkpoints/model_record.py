@@ -9,11 +9,11 @@ from torch import nn
 
 from manyhands._internal.model_files import ModelFiles
 from manyhands._internal.model_names import parse_exported, parse_pretrained, read_export
-from manyhands.data import Splits
 from manyhands.errors import BadInput
-from manyhands.models.pretrained import get_report
-from manyhands.task import Task, format_spec
+from manyhands.tasks.data import Splits
+from manyhands.tasks.models.pretrained import get_report
 from manyhands.training.checkpoints.schema import ModelRecord
+from manyhands.training.task import Task, format_spec
 
 #: The folder of a run with the configuration and tokenizer of a published model.
 MODEL_FILES = "model_files"

@@ -20,7 +20,7 @@ from manyhands._internal.host import system
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.errors import BadInput, DamagedFile
-from manyhands.strategies.common.step_sync import all_gather_json
+from manyhands.parallel.strategies.common.step_sync import all_gather_json
 from manyhands.training.checkpoints import checkpoint, copies
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct, reject_together
 from manyhands.training.checkpoints.lineage import CheckpointEntry, check_one_run, list_entries, read_entry

@@ -24,8 +24,8 @@ from torch import Tensor
 from manyhands._internal.host.identity import get_host_name
 from manyhands._internal.state_tree import decode, encode
 from manyhands.communication.communicator import Communicator
-from manyhands.interfaces import Block, StateSlice
-from manyhands.interfaces.block import FLAT
+from manyhands.parallel.interfaces import Block, StateSlice
+from manyhands.parallel.interfaces.block import FLAT
 from manyhands.training.checkpoints.byte_stream import stream_values
 from manyhands.training.checkpoints.tensor_file import Holes, view_as_bytes
 from manyhands.training.checkpoints.whole_model import decode_block, encode_block

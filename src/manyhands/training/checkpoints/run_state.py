@@ -20,12 +20,12 @@ from manyhands._internal.host.process_memory import unmap_freed_blocks
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.data.loaders import random_state
-from manyhands.interfaces import Block, BufferRef, Replica, StateSlice, Strategy, Worker
 from manyhands.launch.transfer.messages import message_type
-from manyhands.models.loss_terms import merge_term_sums
-from manyhands.models.weights import StoredTensor
-from manyhands.replica.updates.state_packing import PACKED_SUFFIX
+from manyhands.parallel.interfaces import Block, BufferRef, Replica, StateSlice, Strategy, Worker
+from manyhands.parallel.replica.updates.state_packing import PACKED_SUFFIX
+from manyhands.tasks.data.loaders import random_state
+from manyhands.tasks.models.loss_terms import merge_term_sums
+from manyhands.tasks.models.weights import StoredTensor
 from manyhands.training.attribute_changes import AttributeTracker, merge_changes
 from manyhands.training.checkpoints import checkpoint, migrations
 from manyhands.training.checkpoints.byte_stream import GatherFn

@@ -12,10 +12,10 @@ from typing import Any
 import torch
 
 from manyhands._internal.files import open_atomic
-from manyhands.data.user_files.reader import DESCRIPTION_FILE, write_description
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.launch.hosts.events import notify_supervisor
-from manyhands.strategies.common import buffers as buffer_policy
+from manyhands.parallel.strategies.common import buffers as buffer_policy
+from manyhands.tasks.data.user_files.reader import DESCRIPTION_FILE, write_description
 from manyhands.training.checkpoints import checkpoint, copies, run_state
 from manyhands.training.checkpoints.compatibility import TensorSignature, check_same_model, check_same_run, describe_run
 from manyhands.training.checkpoints.lineage import continue_lineage

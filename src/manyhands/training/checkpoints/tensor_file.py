@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from manyhands.errors import BadInput
-from manyhands.models.weights import DTYPES as DTYPES
+from manyhands.tasks.models.weights import DTYPES as DTYPES
 
 #: Bytes handed to the kernel and to the hash at a time: large enough that call overhead vanishes, small beside a cache.
 CHUNK_B = 1 << 20

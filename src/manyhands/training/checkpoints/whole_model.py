@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.interfaces import Block
+from manyhands.parallel.interfaces import Block
 from manyhands.training.attribute_changes import AttributeChange, merge_changes
 from manyhands.training.checkpoints.byte_stream import GatherFn
 from manyhands.training.json_collectives import gather

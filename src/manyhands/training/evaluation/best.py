@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from manyhands.launch.transfer.messages import message_type
-from manyhands.models.metrics import Metric, higher_is_better
+from manyhands.tasks.models.metrics import Metric, higher_is_better
 
 #: Metrics that every evaluation has, and whether higher is better.
 BUILTIN_METRICS = {"test_loss": False, "test_accuracy": True}

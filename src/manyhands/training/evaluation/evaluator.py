@@ -11,13 +11,13 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.communication.communicator import Communicator
-from manyhands.data import Dataset
-from manyhands.data.sequences import has_token_targets
-from manyhands.models.accuracy import AccuracyCounter, LossUsageRecorder, compute_accuracy, infer_target_format
-from manyhands.models.labeled_logits import LabeledLogits
-from manyhands.models.loss_counts import compute_loss_weight, extract_loss, make_loss_weight_fn
-from manyhands.models.loss_terms import LossTerms
-from manyhands.replica.passes import get_model_arguments
+from manyhands.parallel.replica.passes import get_model_arguments
+from manyhands.tasks.data import Dataset
+from manyhands.tasks.data.sequences import has_token_targets
+from manyhands.tasks.models.accuracy import AccuracyCounter, LossUsageRecorder, compute_accuracy, infer_target_format
+from manyhands.tasks.models.labeled_logits import LabeledLogits
+from manyhands.tasks.models.loss_counts import compute_loss_weight, extract_loss, make_loss_weight_fn
+from manyhands.tasks.models.loss_terms import LossTerms
 from manyhands.training.evaluation.metric_sums import MetricAccumulator
 from manyhands.training.sampling.sampler import split_evaluation_set
 

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.communication.communicator import Communicator
-from manyhands.models.accuracy import DecodedBatch, TargetFormat
-from manyhands.models.metrics import (
+from manyhands.tasks.models.accuracy import DecodedBatch, TargetFormat
+from manyhands.tasks.models.metrics import (
     Metric,
     compute_metric_value,
     flatten_metric_result,

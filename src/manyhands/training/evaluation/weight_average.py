@@ -21,8 +21,8 @@ from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.reduction import compute_slice_bounds
-from manyhands.interfaces import Piece
-from manyhands.replica.data_replica import DataReplica
+from manyhands.parallel.interfaces import Piece
+from manyhands.parallel.replica.data_replica import DataReplica
 
 
 @dataclass(frozen=True)

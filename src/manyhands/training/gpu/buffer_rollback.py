@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat.kernels import foreach_copy_
-from manyhands.interfaces import BufferSnapshot, can_copy_into
+from manyhands.parallel.interfaces import BufferSnapshot, can_copy_into
 
 
 class DeviceBufferSnapshot(BufferSnapshot):

@@ -16,16 +16,16 @@ import torch
 from torch import Tensor
 
 from manyhands.errors import BadInput, NonFiniteLoss
-from manyhands.interfaces.guard import StepGuard
-from manyhands.plan.partitioning import build_cut
-from manyhands.replica.data_replica import DataReplica
-from manyhands.strategies.common.gpu_step import GuardedWorker, can_guard
+from manyhands.parallel.interfaces.guard import StepGuard
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.common.gpu_step import GuardedWorker, can_guard
 from manyhands.training import nonfinite
 from manyhands.training.gpu.buffer_rollback import DeviceBufferSnapshot
 from manyhands.training.logging.progress import BAR_EVERY_S
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.logging.step_log import MAX_INTERVAL_GROWTH
 from manyhands.training.logging.step_timer import MAX_STEP_TIMES, StepTimer
+from manyhands.training.plan.partitioning import build_cut
 from manyhands.training.run import RunState
 from manyhands.training.sampling.sampler import BatchShare
 from manyhands.training.sampling.to_gpu import is_tensor_backed

@@ -14,16 +14,16 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import itertools
-import json
 import logging
 import math
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol, SupportsFloat
+from typing import Any, Protocol
 
 from manyhands._internal.files import atomic_path, open_atomic, parse_json, read
+from manyhands._internal.records import format_json
 from manyhands.errors import BadInput
 
 logger = logging.getLogger(__name__)
@@ -328,38 +328,3 @@ def read_summary(folder: Path) -> dict[str, Any] | None:
     except (OSError, ValueError):
         return None
     return values if isinstance(values, dict) else None
-
-
-def format_json(values: Mapping[str, Any], *, indent: int | None = None) -> str:
-    """Return ``values`` as valid JSON; a number that is not finite becomes null and is named under ``nonfinite``.
-
-    >>> format_json({"step": 3, "loss": float("nan"), "lr": 0.1})
-    '{"step": 3, "loss": null, "lr": 0.1, "nonfinite": {"loss": "nan"}}'
-    """
-    try:
-        return json.dumps(values, allow_nan=False, indent=indent, default=_to_json_value)
-    except ValueError:
-        nonfinite: dict[str, str] = {}
-        finite = {key: _replace_nonfinite(value, key, nonfinite) for key, value in values.items()}
-        return json.dumps({**finite, "nonfinite": nonfinite}, allow_nan=False, indent=indent, default=_to_json_value)
-
-
-def _replace_nonfinite(value: Any, path: str, nonfinite: dict[str, str]) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _replace_nonfinite(item, f"{path}.{key}", nonfinite) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_replace_nonfinite(item, f"{path}.{i}", nonfinite) for i, item in enumerate(value)]
-    if not isinstance(value, str | int | float | None):
-        value = _to_json_value(value)
-    if isinstance(value, float) and not math.isfinite(value):
-        nonfinite[path] = repr(float(value))
-        return None
-    return value
-
-
-def _to_json_value(value: Any) -> float | str:
-    """Return a 0-dim tensor or a NumPy scalar as a number, and anything else (a path, a strategy …) as text."""
-    try:
-        return float(value) if isinstance(value, SupportsFloat) else str(value)
-    except (TypeError, ValueError, RuntimeError):
-        return str(value)

@@ -30,7 +30,6 @@ from manyhands.communication.communicator import Communicator, Relay
 from manyhands.communication.hosts import gather_hosts
 from manyhands.communication.transports.external import ExternalCommunicator
 from manyhands.errors import shorten
-from manyhands.plan import ResolvedPlan
 from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.logging.status_files import (
     STATUS_FOLDER,
@@ -44,6 +43,7 @@ from manyhands.training.logging.status_files import (
     parse_record,
     write_record,
 )
+from manyhands.training.plan import ResolvedPlan
 
 logger = logging.getLogger(__name__)
 

@@ -13,10 +13,10 @@ from typing import Any
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.meter import CompressionMeter
 from manyhands.communication.payoff import PayoffMeter, RunShape
-from manyhands.interfaces import Spread, StepParts
 from manyhands.launch.environment import detect_launcher
-from manyhands.plan import ResolvedPlan
-from manyhands.plan.shares import EQUAL_SHARES, HOST_SHARES
+from manyhands.parallel.interfaces import Spread, StepParts
+from manyhands.training.plan import ResolvedPlan
+from manyhands.training.plan.shares import EQUAL_SHARES, HOST_SHARES
 from manyhands.training.run import RunState
 
 log = logging.getLogger(__name__)

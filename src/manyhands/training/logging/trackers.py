@@ -22,8 +22,9 @@ from pathlib import Path
 from typing import Any
 
 from manyhands._internal.files import open_atomic, parse_json, read
+from manyhands._internal.records import format_json
 from manyhands.errors import BadInput, UnknownName
-from manyhands.training.logging.run_log import Scalar, Sink, format_json, get_event_metrics
+from manyhands.training.logging.run_log import Scalar, Sink, get_event_metrics
 
 TENSORBOARD, WANDB, MLFLOW, NONE = "tensorboard", "wandb", "mlflow", "none"
 TRACKER_NAMES = (TENSORBOARD, WANDB, MLFLOW)

@@ -26,10 +26,10 @@ from torch.utils.data import IterableDataset, Subset, TensorDataset
 
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands.communication.communicator import Communicator
-from manyhands.data.dataset import Arrays, CollatedDataset
-from manyhands.data.loaders.random_state import seed_python_and_numpy
-from manyhands.data.stream import SampleStream
-from manyhands.strategies.common.step_sync import all_gather_json
+from manyhands.parallel.strategies.common.step_sync import all_gather_json
+from manyhands.tasks.data.dataset import Arrays, CollatedDataset
+from manyhands.tasks.data.loaders.random_state import seed_python_and_numpy
+from manyhands.tasks.data.stream import SampleStream
 from manyhands.training.rank_checks.isolated_read import collect_in_child
 
 #: Samples that are compared. If 5 % of all samples differ, these include one with a probability of 96 %.

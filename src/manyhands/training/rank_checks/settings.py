@@ -26,11 +26,11 @@ from manyhands._internal.model_names import parse_pretrained
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError
 from manyhands.launch.hash_seed import DEFAULT_HASH_SEED, HASH_SEED_VARIABLE
-from manyhands.models.pretrained import get_report
-from manyhands.plan import Plan
-from manyhands.strategies.common.step_sync import all_gather_json
-from manyhands.task import format_spec
+from manyhands.parallel.strategies.common.step_sync import all_gather_json
+from manyhands.tasks.models.pretrained import get_report
+from manyhands.training.plan import Plan
 from manyhands.training.rank_checks.samples import find_data_difference, is_path
+from manyhands.training.task import format_spec
 
 log = logging.getLogger(__name__)
 

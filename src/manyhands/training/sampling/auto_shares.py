@@ -31,12 +31,12 @@ from torch import nn
 from manyhands._internal.torch_compat.layers import BatchNormBase
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
-from manyhands.data.stream import SampleStream
-from manyhands.plan.engines import AUTO
-from manyhands.plan.shares import HOST_SHARES
-from manyhands.strategies.common.step_sync import all_gather_json, all_gather_rows
+from manyhands.parallel.strategies.common.step_sync import all_gather_json, all_gather_rows
+from manyhands.tasks.data.stream import SampleStream
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.logging.step_timer import WARM_UP_STEPS
+from manyhands.training.plan.engines import AUTO
+from manyhands.training.plan.shares import HOST_SHARES
 from manyhands.training.run import RunState
 from manyhands.training.sampling.proportions import Proportions, Weights, apportion
 from manyhands.training.sampling.sampler import BatchShare

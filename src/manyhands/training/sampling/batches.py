@@ -16,9 +16,9 @@ from torch import Tensor
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication import get_transport
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
-from manyhands.data.dataset import CollatedDataset
-from manyhands.data.loaders.prefetch import BatchRequest, prefetch_batches
-from manyhands.data.loaders.random_state import SeededScope
+from manyhands.tasks.data.dataset import CollatedDataset
+from manyhands.tasks.data.loaders.prefetch import BatchRequest, prefetch_batches
+from manyhands.tasks.data.loaders.random_state import SeededScope
 from manyhands.training.checkpoints.run_state import has_own_process
 from manyhands.training.run import RunState, get_device
 from manyhands.training.sampling import to_gpu

@@ -9,13 +9,13 @@ from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat.layers import BatchNormBase
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.topology import split_evenly
-from manyhands.data import Splits
-from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
-from manyhands.replica.passes import get_model_arguments
-from manyhands.task import Task
+from manyhands.parallel.replica.passes import get_model_arguments
+from manyhands.tasks.data import Splits
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
+from manyhands.tasks.data.stream import SampleStream
 from manyhands.training.partitioning import make_workload
+from manyhands.training.task import Task
 
 
 def has_batchnorm(model: nn.Module) -> bool:

@@ -11,8 +11,8 @@ from typing import TypeVar
 
 import torch
 
-from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.errors import BadInput
+from manyhands.tasks.data.loaders.data_loader import LoaderDataset
 from manyhands.training.sampling.sampler import BatchShare, Cursor, Sampler, derive_epoch_seed
 
 T = TypeVar("T")

@@ -18,18 +18,18 @@ from torch import Tensor, nn
 from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat.layers import BatchNormBase
 from manyhands._internal.torch_compat.modes import EagerDispatchMode
-from manyhands.data import Dataset
-from manyhands.data.loaders.random_state import SeededScope
-from manyhands.data.stream import SampleStream
-from manyhands.interfaces import slice_samples
-from manyhands.models import losses
-from manyhands.models.logits import has_auxiliary_loss
-from manyhands.models.loss_counts import compute_loss_weight, make_loss_weight_fn
-from manyhands.models.loss_terms import UserLoss, get_model_loss
-from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
-from manyhands.replica.passes import get_model_arguments
-from manyhands.replica.whole_batch import use_gather_source
-from manyhands.task import Task
+from manyhands.parallel.interfaces import slice_samples
+from manyhands.parallel.replica.passes import get_model_arguments
+from manyhands.parallel.replica.whole_batch import use_gather_source
+from manyhands.tasks.data import Dataset
+from manyhands.tasks.data.loaders.random_state import SeededScope
+from manyhands.tasks.data.stream import SampleStream
+from manyhands.tasks.models import losses
+from manyhands.tasks.models.logits import has_auxiliary_loss
+from manyhands.tasks.models.loss_counts import compute_loss_weight, make_loss_weight_fn
+from manyhands.tasks.models.loss_terms import UserLoss, get_model_loss
+from manyhands.training.plan.default_workers import MIN_SAMPLES_PER_WORKER
+from manyhands.training.task import Task
 
 MIXING_CAUSE = "the model or its loss treats a sample differently in another batch"
 #: Two gradients of a parameter differ from this fraction of their norm, plus the second of all parameters' norm.

@@ -10,8 +10,8 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
-from manyhands.data.stream import UNKNOWN_LENGTH, BatchShard, SampleStream
 from manyhands.errors import BadInput
+from manyhands.tasks.data.stream import UNKNOWN_LENGTH, BatchShard, SampleStream
 from manyhands.training.sampling.sampler import BatchShare, Cursor, Sampler, derive_epoch_seed
 
 log = logging.getLogger(__name__)

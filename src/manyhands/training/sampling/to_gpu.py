@@ -13,9 +13,9 @@ from torch import Tensor
 
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.trees import tree_map_only
-from manyhands.data.dataset import Arrays, Dataset
-from manyhands.data.pixels import ByteImages
-from manyhands.models.host_copies import register_host_copy
+from manyhands.tasks.data.dataset import Arrays, Dataset
+from manyhands.tasks.data.pixels import ByteImages
+from manyhands.tasks.models.host_copies import register_host_copy
 from manyhands.training.sampling.sampler import BatchShare
 
 #: The fraction of a GPU's free memory that samples may take; activations and optimizer state are yet to come.

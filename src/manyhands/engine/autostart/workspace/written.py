@@ -1,0 +1,116 @@
+"""Finds what a script has written in its view, and keeps only that."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from manyhands.engine.autostart.workspace.paths import LINK_MARK, is_within
+
+#: In a workspace's folder: the view, and afterwards what the script has written in and outside its current folder.
+ROOT, FILES, ELSEWHERE = "view", "files", "elsewhere"
+#: There too: the files that the script's hooks write for us, and those of the overlays.
+CONTROL, WORK = ".control", ".work"
+
+#: How programs report a write that the workspace has rejected.
+DENIED_WRITE = re.compile(r"Permission denied|Read-only file system|readonly database|Value too large for defined data")
+
+#: The size and time of a file, by which a change shows.
+Stamp = tuple[int, int]
+
+
+def read_stamp(path: str) -> Stamp | None:
+    """Return a file's stamp; None if there is no such file."""
+    with contextlib.suppress(OSError):
+        status = os.stat(path)
+        return status.st_size, status.st_mtime_ns
+    return None
+
+
+def iter_written(root: str, stamps: Mapping[str, Stamp | None], folder: str = "") -> Iterator[str]:
+    """Yield the real paths of the files in a view that differ from their ``stamps``, or else from their originals."""
+    for entry in _list_entries(root + folder):
+        path = f"{folder}/{entry.name}"
+        if entry.is_dir(follow_symlinks=False):
+            yield from iter_written(root, stamps, path)
+        elif entry.is_file(follow_symlinks=False) and read_stamp(entry.path) != (stamps.get(path) or read_stamp(path)):
+            yield path
+
+
+def is_result(path: str) -> bool:
+    """Return whether a written file is more than a cache of Python or git."""
+    return "/__pycache__/" not in path and not path.endswith("/.git/index")
+
+
+def _list_entries(folder: str) -> list[os.DirEntry[str]]:
+    with contextlib.suppress(PermissionError, FileNotFoundError), os.scandir(folder) as listing:
+        return list(listing)
+    return []
+
+
+def collect_files(folder: Path, stamps: Mapping[str, Stamp | None], links: Mapping[str, str]) -> None:
+    """Replace a workspace's view by what the script has written, and force that to the disk.
+
+    What lies behind one of the project's ``links`` gets the place of that link.
+    """
+    root, link = str(folder / ROOT), folder / FILES
+    for name in CONTROL, WORK:
+        remove_tree(str(folder / name))
+    if not os.path.isdir(root):
+        return
+    _prune(root, "", set(filter(is_result, iter_written(root, stamps))))
+    for path, target in links.items():
+        if os.path.exists(root + target) and not os.path.lexists(root + path):
+            os.renames(root + target, root + path)  # which removes the empty parents
+    if link.is_symlink():
+        current = folder / link.readlink()
+        link.unlink()
+        if current.exists():
+            os.renames(current, link)
+    if os.path.exists(root):
+        os.rename(root, folder / ELSEWHERE)
+
+
+def _prune(root: str, folder: str, results: set[str]) -> None:
+    for entry in _list_entries(root + folder):
+        original = f"{folder}/{entry.name}"
+        with contextlib.suppress(PermissionError):
+            if entry.is_symlink():
+                _settle_link(root, original, results)
+            elif entry.is_dir():
+                _prune(root, original, results)
+            elif original in results:
+                with open(entry, "rb") as file:
+                    os.fsync(file.fileno())
+            else:
+                os.unlink(entry)
+    with contextlib.suppress(OSError):  # it is not empty
+        os.rmdir(root + folder)
+
+
+def _settle_link(root: str, original: str, results: set[str]) -> None:
+    """Remove a link that the view has begun with, and let any other survive the move."""
+    target = os.readlink(link := root + original)
+    if target in (original, LINK_MARK + original, root + os.path.realpath(original)) or is_within(target, "/sys"):
+        os.unlink(link)
+    elif target.startswith(f"{LINK_MARK}/") and os.path.isfile(target):  # a file that the script has moved
+        os.unlink(link)
+        shutil.copy2(target, link)
+    elif is_within(target, root) or (os.path.isabs(target) and any(is_within(x, target) for x in results)):
+        os.unlink(link)
+        os.symlink(os.path.relpath(root + target.removeprefix(root), os.path.dirname(link)), link)
+
+
+def remove_tree(top: str) -> None:
+    """Remove a folder if it exists, also with folders in it that have no permissions."""
+    with contextlib.suppress(OSError):
+        if not os.access(top, os.R_OK | os.W_OK | os.X_OK):
+            os.chmod(top, 0o700)
+        for entry in _list_entries(top):
+            with contextlib.suppress(OSError):
+                remove_tree(entry.path) if entry.is_dir(follow_symlinks=False) else os.unlink(entry)
+        os.rmdir(top)

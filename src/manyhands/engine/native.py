@@ -1,0 +1,202 @@
+"""The native engine under `mh.train`: forward, loss and backward as one compiled program.
+
+For small and medium networks on a CPU, PyTorch spends most of its time on Python, dispatch and memory that has left the
+caches. Any model's step is recorded and replayed (`tape`). A plain chain of torch's own layers has a program that needs
+no Python at all, and skips the gradients that are zero behind ReLU and pooling, so it gets that where it is faster.
+
+Gradients are those of ``eager`` up to rounding, and the same on every run on one machine. Where two numbers of a
+pooling window are equal but for rounding, a gradient may go to the other one, as between torch's own engines. In steps
+that cannot be recorded, single layers are native (`patches.layers`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import weakref
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+
+from manyhands.engine.blocks import NativeBlocks, has_compiled_module, stop_blocks
+from manyhands.engine.chain.evaluation import EVAL_CHUNK_SIZE, NativeEvaluator
+from manyhands.engine.chain.loss import NativeLoss, list_loss_modules, lower_loss
+from manyhands.engine.chain.lowering import LoweredModel, has_gradient_hooks, lower_model
+from manyhands.engine.chain.snapshot import ModuleSnapshot
+from manyhands.engine.chain.speedup import estimate_chain_gain
+from manyhands.engine.chain.torch_functions import UnsupportedModel
+from manyhands.engine.engine import Engine, InformationalReason, Program
+from manyhands.engine.operators.bindings import library
+from manyhands.engine.operators.bindings.chain import NativeChain, draw_dropout, make_pointer_array
+from manyhands.engine.operators.bindings.chain_layers import BatchNormLayer, ChainLayer, DropoutLayer
+from manyhands.engine.patches.layers import use_native_layers
+from manyhands.engine.patches.stage_layers import stop_stage_layers
+from manyhands.engine.tape.follow import support
+from manyhands.engine.tape.follow.follower import Follower
+from manyhands.engine.tape.follow.single_calls.products import find_unhooked_gradient
+from manyhands.engine.tape.ir.reasons import Reason
+from manyhands.engine.tape.replay.gradients import GradientBuffers
+from manyhands.tasks.models.pretrained import is_pretrained
+
+log = logging.getLogger(__name__)
+
+#: The library adds losses in float64, and torch raises rather than round a larger number to float32.
+MAX_FLOAT32 = torch.finfo(torch.float32).max
+#: From this size a published model runs in blocks, since recording and checking a whole step would take gigabytes.
+LARGE_MODEL_B = 2**28
+
+#: For each started model, what `stop_native_engine` undoes.
+_CLEANUPS: weakref.WeakKeyDictionary[nn.Module, contextlib.ExitStack] = weakref.WeakKeyDictionary()
+
+
+class NativeEngine(Engine):
+    """Replays the recorded step of any float32 model on compiled kernels; torch computes operators without one."""
+
+    name: ClassVar[str] = "native"
+
+    def find_obstacle(self, model: nn.Module, loss: Any, inputs: Any = None) -> str:
+        """Return why the native engine cannot compute any step of ``model``, or an empty string."""
+        if library.load() is None:
+            return f"there is no native library: {library.explain_missing()}"
+        other = next((p.dtype for p in model.parameters() if p.requires_grad and p.dtype is not torch.float32), None)
+        return "" if other is None else f"it has parameters of {other}, and this engine computes in float32"
+
+    def start(self, model: nn.Module, loss: Any) -> Program:
+        """Return the program for ``model``; its layers are read at the first batch. `stop_native_engine` undoes it."""
+        if library.load() is None:
+            return Program(model)
+        stop_native_engine(model)
+        blocks = NativeBlocks(model, find_unhooked_gradient)
+        if runs_in_blocks(model):
+            blocks.attach_model(model)
+            return Program(model, blocks=blocks)
+        cleanup = _CLEANUPS[model] = contextlib.ExitStack()
+        evaluator = NativeEvaluator(model)
+        step = NativeStep(model, loss, evaluator, cleanup)
+        if obstacle := "a module is compiled" if has_compiled_module(model) else support.find_obstacle():
+            log.warning("engine=native: steps are not recorded, since %s", obstacle)
+            return Program(model, step, evaluator)
+        evaluator.blocks = blocks
+        views = {p: p.grad for p in model.parameters()}
+        follower = Follower(GradientBuffers(views.get), on_reason=_log_reason)
+        cleanup.callback(follower.close)
+        return Program(model, step, evaluator, follower=follower)
+
+
+def stop_native_engine(model: nn.Module) -> None:
+    """Undo `NativeEngine.start`, and free the recorded programs."""
+    stop_blocks(model)
+    stop_stage_layers(model)
+    if (cleanup := _CLEANUPS.pop(model, None)) is not None:
+        cleanup.close()
+
+
+def runs_in_blocks(model: nn.Module) -> bool:
+    """Return whether the steps of an unpartitioned ``model`` are too large to be recorded whole."""
+    return is_pretrained(model) and sum(p.nbytes for p in model.parameters()) >= LARGE_MODEL_B
+
+
+def lower_step(model: nn.Module, loss: Any, inputs: Any) -> tuple[LoweredModel, NativeLoss]:
+    """Translate a model and its loss into a chain of native layers by tracing ``inputs``. Raises `UnsupportedModel`."""
+    try:
+        lowered = lower_model(model, inputs)
+        return lowered, lower_loss(loss, logarithms=lowered.logarithms)
+    except (TypeError, ValueError) as error:
+        raise UnsupportedModel(str(error)) from error
+
+
+def _log_reason(reason: Reason) -> None:
+    log.info("engine=native: torch computes a step, since %s", reason)
+
+
+class NativeStep:
+    """Computes a model's forward, loss and backward in one native library call, for batches where that is fastest."""
+
+    def __init__(self, model: nn.Module, loss: Any, evaluator: NativeEvaluator, cleanup: contextlib.ExitStack) -> None:
+        self.written: frozenset[int] = frozenset()
+        self.draws = False
+        self.changes: Sequence[Tensor] = ()
+        self._model = model
+        self._loss = loss
+        self._evaluator = evaluator
+        self._cleanup = cleanup
+        self._layers: Sequence[ChainLayer] = ()
+        self._chain: NativeChain | None = None
+        self._shape: tuple[int, ...] = ()
+        self._signature: tuple[Any, ...] = ()  # shapes and dtypes of the newest batch
+        self._outputs = 0
+        self._min_samples = 1  # samples in a batch
+        self._dropouts: list[DropoutLayer] = []
+        self._rule: NativeLoss
+        self._snapshot = ModuleSnapshot(())
+        self._parameters: list[Tensor] = []
+        self._has_warned = False
+
+    def prepare(self, inputs: Any) -> str:
+        """Translate the model into a chain of layers; return why that is impossible, or an empty string."""
+        try:
+            lowered, self._rule = lower_step(self._model, self._loss, inputs)
+            self._chain = NativeChain(lowered.layers, lowered.shape)
+        except (UnsupportedModel, ValueError) as e:
+            self._cleanup.enter_context(use_native_layers(self._model))
+            return InformationalReason(f"it is no plain chain of layers: {e}")
+        self._shape = tuple(inputs.shape[1:])
+        self._outputs = lowered.outputs[0]
+        self._layers = lowered.layers
+        if self._is_faster(EVAL_CHUNK_SIZE):
+            self._evaluator.prepare(lowered, self._shape)
+        self._dropouts = [layer for layer in lowered.layers if isinstance(layer, DropoutLayer)]
+        self.draws = bool(self._dropouts)
+        norms = [layer for layer in lowered.layers if isinstance(layer, BatchNormLayer)]
+        self._min_samples = 2 if norms else 1
+        self.changes = [buffer for norm in norms for buffer in norm.buffers]
+        self._parameters = [p for layer in lowered.layers for p in (layer.weight, layer.bias) if p is not None]
+        self.written = frozenset(id(p) for p in self._parameters if p.grad is not None)
+        self._snapshot = ModuleSnapshot([*self._model.modules(), *list_loss_modules(self._loss)])
+        return ""
+
+    def __call__(self, inputs: Any, target: Any, *, part: float, add: bool) -> Tensor | None:
+        if type(inputs) is not Tensor or type(target) is not Tensor or not self._model.training:
+            return None
+        if not self._snapshot.is_current() or any(map(has_gradient_hooks, self._parameters)):
+            if not self._has_warned:
+                log.info("engine=native: this model is no chain while it or its loss differs from the first step")
+            self._has_warned = True
+            return None
+        signature = inputs.shape, target.shape, inputs.dtype, target.dtype
+        if signature != self._signature:  # only an epoch's last batch differs from the others
+            if not self._supports_batch(inputs, target):
+                return None
+            self._signature = signature
+        assert self._chain is not None
+        inputs, target = inputs.contiguous(), target.contiguous()
+        samples = signature[0][0]
+        weight = self._rule.weight(samples, self._outputs)
+        dropout_factors = draw_dropout(self._dropouts, samples) if self._dropouts else ()
+        total = self._chain.step(
+            inputs,
+            target,
+            samples,
+            self._rule.kind,
+            signature[3] is torch.int64,
+            weight * part,
+            add,
+            make_pointer_array(dropout_factors),
+        )
+        if total is None:
+            return None
+        loss = total * weight
+        return torch.scalar_tensor(math.inf if loss > MAX_FLOAT32 else loss)
+
+    def _is_faster(self, samples: int) -> bool:
+        return estimate_chain_gain(self._layers, samples, torch.get_num_threads()) > 1
+
+    def _supports_batch(self, inputs: Tensor, target: Tensor) -> bool:
+        samples = len(inputs)
+        shape = tuple(inputs.shape[1:])
+        fits = shape == self._shape and inputs.dtype is torch.float32 and inputs.is_cpu and target.is_cpu
+        fits = fits and samples >= self._min_samples and self._is_faster(samples)
+        return self._chain is not None and fits and self._rule.supports_target(target, samples, self._outputs)

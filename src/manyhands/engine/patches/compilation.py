@@ -1,0 +1,168 @@
+"""Lets the engine serve `torch.compile` on the CPU, where compiling takes a minute and a replay is faster anyway.
+
+The script gets torch's own wrapper. Only its call is routed: to the plain Python, which the engine can follow, and to
+the compiled code once that has been in vain for a while. A backend that the script has named is left alone. Where no
+C++ compiler works, the plain Python stays.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import logging
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from manyhands._internal.tensor_trees import list_tensors
+from manyhands._internal.torch_compat.compiler import (
+    COMPILER_MODULE,
+    find_uncompiled,
+    imitate_compiled,
+    is_compiled_wrapper,
+    is_under_compiler,
+)
+from manyhands._internal.torch_compat.contexts import is_in_backward, saved_tensors_hooks
+from manyhands._internal.torch_compat.modes import without_function_modes
+from manyhands._internal.torch_compat.modules import CALL_OVERRIDE
+from manyhands._internal.torch_patches import intercept_torch
+from manyhands.engine.compiled import find_compiler_problem
+from manyhands.engine.tape.follow import interception
+from manyhands.engine.tape.follow.attachment import ROUTE_MARK
+from manyhands.engine.tape.follow.follower import Follower
+
+log = logging.getLogger(__name__)
+
+#: Code is compiled after so many steps in a row, or calls outside a step, in which no program has run.
+MAX_VAIN_STEPS = 32
+#: An update calls its helpers for each parameter. Between replayed steps, so many of such calls count as one step.
+CALLS_PER_UPDATE = 256
+#: Only the compiler has most operators for these, so code that gets them is compiled at once.
+_COMPILED_DTYPES = torch.uint16, torch.uint32, torch.uint64
+
+
+@dataclass
+class _Trial:
+    """How the calls of one function have fared, either with gradients or without."""
+
+    vain_steps: float = 0
+    last_step: int = -1
+    #: How many steps had been native at its last call.
+    native_steps: int = 0
+    calls: int = 0
+    is_compiled: bool = False
+    #: Whether a checkpoint may yet repeat a call, which then has to save the same tensors.
+    may_repeat: bool = False
+
+
+class CompiledCode:
+    """Routes compiled functions and modules to a follower, if there is one, until `close`."""
+
+    def __init__(self, follower: Follower | None) -> None:
+        self._get_follower: Callable[[], Follower | None] = type(None) if follower is None else weakref.ref(follower)
+
+    def close(self) -> None:
+        """Leave all later calls to the compiler."""
+        self._get_follower = type(None)
+
+    def patch_compile(self) -> contextlib.ExitStack:
+        """Route what `torch.compile` returns, until the result is closed."""
+        return intercept_torch(torch, "compile", self._compile) if self._get_follower() else contextlib.ExitStack()
+
+    def route_module(self, module: nn.Module) -> None:
+        """Route a module if it is compiled. A copy of a routed one needs that, too."""
+        name = "forward" if is_compiled_wrapper(module) else CALL_OVERRIDE
+        if (function := vars(module).get(name)) is not None and self._get_follower():
+            vars(module)[name] = self._route(function)
+
+    def _compile(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return original(*args, **kwargs)
+        interception.patch_compiler()
+        result = original(*args, **kwargs)
+        if isinstance(result, nn.Module):
+            self.route_module(result)
+            return result
+        return self._route(result)
+
+    def _route(self, compiled: Callable[..., Any]) -> Callable[..., Any]:
+        if (plain := find_uncompiled(compiled)) is None:
+            return compiled
+        trials = [_Trial(vain_steps=MAX_VAIN_STEPS if _is_flex_attention(plain) else 0) for _ in range(2)]
+
+        def routed(*args: Any, **kwargs: Any) -> Any:
+            if is_under_compiler():  # which takes the function, as it does where it can inline the call
+                return plain(*args, **kwargs)
+            trial, follower = trials[torch.is_grad_enabled()], self._get_follower()
+            if follower is None or _is_compiled(trial, (args, kwargs)):
+                return compiled(*args, **kwargs)
+            progress, evaluations = _count_native(follower), follower.statistics.torch_evaluations.total()
+            result = plain(*args, **kwargs)
+            has_evaluated = follower.statistics.torch_evaluations.total() != evaluations
+            _judge_call(
+                trial, follower, has_progressed=_count_native(follower) != progress, has_evaluated=has_evaluated
+            )
+            return result
+
+        imitate_compiled(routed, compiled)
+        setattr(routed, ROUTE_MARK, True)
+        return routed
+
+
+def _is_flex_attention(function: Any) -> bool:
+    """Return whether a function is torch's own FlexAttention, which holds all scores unless it is compiled."""
+
+    def get_module(x: Any) -> str:
+        return str(getattr(x, "__globals__", {}).get("__name__"))
+
+    inner = inspect.unwrap(function, stop=lambda x: not get_module(x).startswith(COMPILER_MODULE))
+    return get_module(inner).startswith("torch.nn.attention")
+
+
+@functools.cache
+def _can_compile() -> bool:
+    if problem := find_compiler_problem():
+        log.warning("The code that the script gives to torch.compile stays uncompiled: %s.", problem)
+    return not problem
+
+
+def _is_compiled(trial: _Trial, arguments: Any) -> bool:
+    if not trial.calls:
+        with without_function_modes():
+            tensors = list_tensors(arguments)
+            trial.is_compiled = not all(x.is_cpu for x in tensors)
+            if any(x.dtype in _COMPILED_DTYPES for x in tensors):
+                trial.vain_steps = MAX_VAIN_STEPS
+    trial.calls += 1
+    if is_in_backward() and torch.is_grad_enabled():
+        trial.may_repeat = False
+    elif not trial.may_repeat:
+        trial.is_compiled |= trial.vain_steps >= MAX_VAIN_STEPS and _can_compile()
+        trial.may_repeat = torch.is_grad_enabled() and saved_tensors_hooks() is not None
+    return trial.is_compiled
+
+
+def _count_native(follower: Follower) -> int:
+    statistics = follower.statistics
+    return statistics.native_steps + statistics.native_evaluations + statistics.native_updates
+
+
+def _judge_call(trial: _Trial, follower: Follower, *, has_progressed: bool, has_evaluated: bool) -> None:
+    follower.statistics.uncompiled_calls += 1
+    step = follower.step if follower.is_in_step else None
+    if has_progressed or (step is not None and (step.tape is not None or step.native_calls)):
+        trial.vain_steps = 0
+    elif step is None and not (follower.passing_thread or is_in_backward()):
+        if has_evaluated or not (native_steps := follower.statistics.native_steps):
+            trial.vain_steps += 1
+        elif trial.native_steps == native_steps:
+            trial.vain_steps += 1 / CALLS_PER_UPDATE
+        else:
+            trial.vain_steps, trial.native_steps = 0, native_steps
+    elif trial.last_step != (number := follower.early.steps + follower.statistics.torch_evaluations.total()):
+        trial.vain_steps, trial.last_step = trial.vain_steps + 1, number

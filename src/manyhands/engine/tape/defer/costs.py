@@ -1,0 +1,102 @@
+"""Estimates what a step takes in torch, and what its program saves and costs.
+
+The estimates count calls, bytes and operations, in seconds of a slow processor. No clock is read, so a run repeats bit
+for bit. They are rough, so they never decide against a whole step that keeps coming.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from manyhands.engine.operators.bindings import library
+from manyhands.engine.tape.ir.calls import SlotRole, Transcript, iter_slots
+from manyhands.engine.tape.ir.deferrable import get_name
+from manyhands.engine.tape.ir.instructions import flatten
+
+#: What torch takes for an operator, for a byte of its results, and for an operation of a product or a convolution.
+OPERATOR_S, BYTE_S, FLOP_S = 25e-6, 3e-10, 1.2e-11
+#: The share of that which a program saves, unless it calls the same library for its products.
+GAIN = 0.5
+#: What logging adds to a call, and recording to an operator.
+LOG_S, RECORD_S = 3e-4, 7e-4
+#: What following a call takes, and each passage between a program and torch, such as a region's end or its node.
+CALL_S, BORDER_S = 12e-6, 200e-6
+_PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # with the position of the left factor
+
+
+def measure_results_B(result: Any) -> int:
+    """Return the size of the tensors that an operator has returned."""
+    return sum(x.numel() * x.element_size() for x in flatten(result) if isinstance(x, Tensor))
+
+
+def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[float, float]:
+    """Return the time that torch takes for an operator, and how much of that a program saves."""
+    name, time_s = get_name(operator), OPERATOR_S + BYTE_S * measure_results_B(result)
+    products = 0
+    if name in _PRODUCTS:
+        depth = args[_PRODUCTS[name]].shape[-1]
+        products = result.numel() * depth
+    elif name == "convolution":
+        products = (args[0] if args[6] else result).numel() * math.prod(args[1].shape[1:])
+    elif name == "mkldnn_rnn_layer":
+        products = math.prod(args[0].shape[:2]) * (args[1].numel() + args[2].numel())
+    elif name == "scaled_dot_product_flash_attention_for_cpu":
+        products = 2 * args[0].numel() * args[1].shape[2]
+    total_s = time_s + 2 * products * FLOP_S
+    is_shared = (
+        name in _PRODUCTS and _has_blas() and not library.uses_matrix_unit(result.shape[-2], result.shape[-1], depth)
+    )
+    return total_s, GAIN * (time_s if is_shared else total_s)
+
+
+@functools.cache
+def _has_blas() -> bool:
+    return library.find_blas() is not None
+
+
+class StepCost(NamedTuple):
+    """The estimated times of a step or a region: in torch, what a program saves, and what it takes to get one."""
+
+    eager_s: float = 0.0
+    gain_s: float = 0.0
+    log_s: float = 0.0
+    record_s: float = 0.0
+    #: What following its calls takes from the gain, unless the program also replaces all of autograd.
+    following_s: float = 0.0
+    #: The part of the gain that grows with the tensors.
+    bulk_s: float = 0.0
+
+    @staticmethod
+    def of(transcript: Transcript) -> StepCost:
+        """Estimate the calls that have been logged."""
+        slots, count = transcript.slots, len(transcript.calls)
+        forward_s = eager_s = gain_s = record_s = bulk_s = 0.0
+        copies = len(transcript.find_slots(SlotRole.INPUT))
+        for call in transcript.calls:
+            passes = 1 + 2 * any(slots[n].base >= 0 and slots[n].value.requires_grad for n in iter_slots([call.result]))
+            for time_s, saved_s in call.estimates or [(CALL_S, GAIN * CALL_S)] * call.computes:  # a view
+                forward_s += time_s
+                eager_s += passes * time_s
+                gain_s += passes * saved_s
+                bulk_s += passes * max(saved_s - GAIN * OPERATOR_S, 0.0)
+            record_s += passes * RECORD_S * (len(call.estimates) or call.computes / 2)
+            copies += call.pauses + len(transcript.written.intersection(call.writes))
+        following_s = (count + 3 * copies) * CALL_S
+        return StepCost(eager_s, gain_s, count * LOG_S, record_s + forward_s + eager_s, following_s, bulk_s)
+
+    def scale(self, factor: float) -> StepCost:
+        """Return the cost of so many times its calls."""
+        return StepCost(*(time_s * factor for time_s in self))
+
+    def estimate_region_gain_s(self, nodes: int) -> float:
+        """Return what a region with so many autograd nodes saves, less all that it adds."""
+        return self.gain_s - self.following_s - (2 + nodes) * BORDER_S
+
+    def pays_within(self, steps: float) -> bool:
+        """Return whether a program earns its recording in so many steps."""
+        return steps * self.gain_s >= self.record_s + self.log_s

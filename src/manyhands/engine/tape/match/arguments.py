@@ -1,0 +1,82 @@
+"""Plans the rows that match a call's arguments against a logged call."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+
+from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled
+from manyhands.engine.operators.bindings import walker as w
+from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.operators.half_precision import HALF_DTYPES
+from manyhands.engine.tape.ir.calls import NestedArgument, SlotRole, Transcript, TranscriptCall
+from manyhands.engine.tape.ir.switches import read_switches
+from manyhands.engine.tape.match.numbers import NUMBERS
+
+#: The first arguments of a call's table. ``kwargs`` may be None.
+CALL_ARGUMENTS = "tape", "func", "args", "kwargs"
+TAPE, FUNC, ARGS, KWARGS = map(w.argument, range(len(CALL_ARGUMENTS)))
+_HAS_GRAD = w.call(torch.is_grad_enabled)
+_GRAD_MODES = {True: _HAS_GRAD, False: w.not_(_HAS_GRAD)}
+_HAS_AUTOCAST = w.all_of(w.call(is_any_autocast_enabled), w.call(torch.is_autocast_enabled, "cpu"))
+_AUTOCAST_MODES: dict[torch.dtype | None, WalkerRow] = {
+    None: w.not_(_HAS_AUTOCAST),
+    **{x: w.all_of(_HAS_AUTOCAST, w.is_(w.call(torch.get_autocast_dtype, "cpu"), x)) for x in HALF_DTYPES},
+}
+_NO_KEYWORDS = w.not_(KWARGS)
+
+
+def plan_function(call: TranscriptCall) -> list[WalkerRow]:
+    """Return the guards on the function, and on the settings under which it is called."""
+    return [w.equal(FUNC, call.func), *plan_settings([call])]
+
+
+def plan_settings(calls: Sequence[TranscriptCall]) -> list[WalkerRow]:
+    """Return the guards on the settings of calls between which none is changed."""
+    switches = {call.func: call.switches for call in calls if call.switches}
+    modes = _GRAD_MODES[calls[0].has_grad], _AUTOCAST_MODES[calls[0].autocast]
+    return [*modes, *(w.equal(w.call(read_switches, f), x) for f, x in switches.items())]
+
+
+class ArgumentMatch:
+    """The ``guards`` on a call's arguments, given the list of the slots' ``values``. A new input may be anything."""
+
+    def __init__(self, transcript: Transcript, call: TranscriptCall, values: Any) -> None:
+        self._slots = transcript.slots
+        self._first_slot = call.first_slot
+        self._values = values
+        self.guards: list[WalkerRow] = []
+        #: Where the new inputs and numbers are, by slot.
+        self.inputs: dict[int, WalkerRow] = {}
+        self.numbers: dict[int, WalkerRow] = {}
+        split = len(call.arguments) - len(call.keywords)
+        self._add(ARGS, dict(enumerate(call.arguments[:split])))
+        self.guards.append(KWARGS if call.keywords else _NO_KEYWORDS)
+        if call.keywords:
+            self._add(KWARGS, dict(zip(call.keywords, call.arguments[split:], strict=True)))
+
+    def _add(self, container: WalkerRow, patterns: Mapping[Any, int | NestedArgument]) -> None:
+        known = {key: self._encode(pattern) for key, pattern in patterns.items()}
+        self.guards.append(w.fits(container, self._values, known))
+        for key, pattern in patterns.items():
+            if known[key] is not None:
+                continue
+            x = w.item(container, key)
+            if isinstance(pattern, NestedArgument):
+                self.guards.append(w.is_(w.call(type, x), pattern.kind))
+                self._add(x, dict(enumerate(pattern.items)))
+            elif self._slots[pattern].role is SlotRole.NUMBER:
+                self.guards.append(w.contains(NUMBERS, w.call(type, x)))
+                self.numbers[pattern] = x
+            elif self.inputs.setdefault(pattern, x) is not x:
+                self.guards.append(w.is_(x, self.inputs[pattern]))
+
+    def _encode(self, pattern: int | NestedArgument) -> int | None:
+        if isinstance(pattern, NestedArgument):
+            return None
+        role = self._slots[pattern].role
+        if role is SlotRole.CONSTANT:
+            return ~pattern
+        return pattern if role is SlotRole.PARAMETER or pattern < self._first_slot else None

@@ -1,0 +1,235 @@
+"""Decides from counts which steps and regions are logged, recorded and followed.
+
+1. A training step is recorded when its calls repeat. It need not wait if that is cheap, or if its code exists.
+2. An evaluation, or an exception among the steps, waits until it has come often enough to have paid for that.
+3. A region has to save more than its borders take, and a divided step more than following it takes. A whole step keeps
+   its program.
+4. Logs and recordings stop while they have cost too much more than programs have saved, and logs that keep
+   leading to no program become ever rarer.
+
+Each follower has an account of its own, so that a training does not depend on the one before it.
+"""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Hashable, Sequence
+from typing import Any
+
+from manyhands._internal.recording_mode import RecordingMode, read_recording_mode
+from manyhands.engine.tape.defer.bounds import MAX_CALLS
+from manyhands.engine.tape.defer.costs import (
+    BORDER_S,
+    CALL_S,
+    StepCost,
+)
+from manyhands.engine.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
+from manyhands.engine.tape.ir.reasons import Cause, Reason
+from manyhands.engine.tape.match.thresholds import THRESHOLD_LOOP
+from manyhands.engine.tape.match.variation import Variation
+from manyhands.engine.tape.policy.backoff import MAX_SKIPPED_STEPS, RARE, TOO_SMALL, TRIES
+from manyhands.engine.tape.policy.ledger import ReplayStatistics
+from manyhands.engine.tape.policy.loops import ParameterCall, choose_rounds, count_rounds, find_loop
+from manyhands.engine.tape.policy.starts import StepStartRecord
+from manyhands.engine.tape.replay.step_policy import StepPolicy
+
+#: What logs and recordings may lose: so many seconds, and this share of the time of the steps that torch computes.
+FREE_S, ALLOWANCE = 1.0, 0.02
+#: A recording that takes at most so long happens at first sight, until so many programs have not paid.
+MAX_CHEAP_S, MAX_UNUSED = 0.1, 2
+#: From this time on, a step is recorded for any batch size at once. A shorter one is cheap to record again.
+MIN_LONG_STEP_S = 0.02
+#: Divided steps are left alone once following them has lost so much.
+MAX_LOSS_S = 0.25
+#: What has not gained gets another try when it has come so many times as often.
+RETRY_FACTOR = 8
+#: These bound memory: the programs of a follower, and its tables of first calls and of forms.
+MAX_PROGRAMS, MAX_REMEMBERED = 256, 4096
+VARYING_CALLS = Reason("the calls differ from step to step", Cause.VARYING_CALLS)
+TOO_DIVIDED = Reason("the native parts of the step are too small to gain", Cause.TOO_SMALL)
+NEVER = Reason("MANYHANDS_RECORD is never")
+_RETRIES = frozenset(RETRY_FACTOR**power for power in range(1, 12))
+
+
+class RecordingPolicy:
+    """The decisions of one `ProgramStore`."""
+
+    def __init__(self, statistics: ReplayStatistics, policy: StepPolicy) -> None:
+        self.statistics = statistics
+        self._policy = policy
+        self.mode = read_recording_mode()
+        #: What programs have saved less all that was spent, and how far that may fall below zero beyond `FREE_S`.
+        self.gain_s = self._allowance_s = self._loan_s = self._step_loan_s = 0.0
+        self._borrowing_step = 0
+        #: By the hash of a transcript's keys.
+        self.variations: dict[int, Variation] = {}
+        #: The calls with which the rounds of loops begin, by their function, each with the rounds of a region.
+        self.loop_heads: dict[Any, dict[ParameterCall, int]] = {}
+        #: How often the mask at a line of code has selected too few values for a symbol, and where that is usual.
+        self._rare_selections: collections.Counter[Hashable] = collections.Counter()
+        self.rare_masks: set[Hashable] = set()
+
+    @property
+    def takes_all(self) -> bool:
+        """Whether no estimate counts."""
+        return self.mode is RecordingMode.ALWAYS or self._policy.takes_any_size
+
+    # -- rules 1, 2 and 4 ------------------------------------------------------------------------------------------
+
+    def is_worth_logging(self, start: StepStartRecord) -> bool:
+        """Count a step or a region that no program fits; return whether to log it."""
+        before_last, last = start.last_misses  # an epoch's last step and the next one's first often both differ
+        start.misses += 1
+        start.last_misses = last, start.sightings
+        if start.skips or start.misses <= 0 or self.mode is RecordingMode.NEVER:
+            return False
+        if start.is_anywhere and start.sightings == 1:  # what has divided this step may not come again
+            return False
+        if self._is_free(start) or self.takes_all:
+            return True
+        if not start.logs and start.sightings >= RETRY_FACTOR:  # calls of unknown cost can set no allowance aside
+            return True
+        is_frequent = start.sightings - last <= TRIES and start.sightings - before_last <= 2 * TRIES
+        is_usual = start.is_training and (is_frequent or not start.replays)
+        return (is_usual or start.cost.pays_within(start.misses)) and self._has_funds()
+
+    def find_objection(self, start: StepStartRecord, transcript: Transcript, *, has_code: bool) -> Reason | None:
+        """Count a complete log; return why it should get no program now, or None."""
+        self.count_log(start, transcript)
+        if (start.is_anywhere or transcript.calls[-1].func is not END_OF_STEP) and not self.pays_as_region(start, 0):
+            start.debt += TRIES * start.is_anywhere  # a step has many such regions, and each log costs
+            return TOO_SMALL
+        if len(self.variations) > MAX_REMEMBERED:
+            self.variations.clear()
+        start.forms.add(form := hash(tuple(transcript.keys)))
+        variation = self.variations.setdefault(form, Variation())
+        variation.add(transcript)
+        start.new_forms = start.new_forms + 1 if variation.sightings == 1 else 0
+        if self._is_free(start, has_code=has_code):
+            return None
+        if variation.sightings == 1:
+            return RARE if start.logs <= MAX_UNUSED or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
+        # Among the many lengths of a loop, such as an agent's episodes, one repeats by chance.
+        if not (start.is_light and len(start.forms) >= TRIES and find_loop(transcript)):
+            self._loan_s = max(self._loan_s, TRIES * (start.cost.record_s + start.cost.log_s))
+        if not self._has_funds() or (variation.failure and variation.sightings not in _RETRIES):
+            return variation.failure or RARE
+        return None if variation.is_repeated or not variation.needs_constants else RARE
+
+    def _is_free(self, start: StepStartRecord, *, has_code: bool = False) -> bool:
+        """Return whether a new kind of step gets a program at first sight."""
+        if self._policy.may_resume:  # which gets symbols only after so many constant forms
+            return start.recordings <= TRIES and self.statistics.recordings < MAX_PROGRAMS
+        if start.recordings >= TRIES or sum(replay.uses <= 1 for replay in start.replays) >= MAX_UNUSED:
+            return False
+        return has_code or self.takes_all or (start.cost.record_s <= MAX_CHEAP_S and self._has_funds())
+
+    def _has_funds(self) -> bool:
+        return self.gain_s + FREE_S + self._allowance_s + self._loan_s > 0 or self.takes_all
+
+    def count_log(self, start: StepStartRecord, transcript: Transcript, *, is_typical: bool = False) -> None:
+        """Pay for a log, complete or not. A part that ``is_typical``, such as a loop's round, stands for its step."""
+        self.statistics.note_slow_step()
+        calls = transcript.calls
+        start.logs += 1
+        start.vain_logs += 1
+        if start.vain_logs > 2 * TRIES and self._policy.adapts:
+            start.misses = -min(2 ** (start.vain_logs - TRIES), MAX_SKIPPED_STEPS)
+        start.cost = StepCost.of(transcript)
+        start.parameters = frozenset(id(slot.value) for slot in transcript.slots if slot.role is SlotRole.PARAMETER)
+        start.used |= start.parameters
+        is_whole = len(calls) >= MAX_CALLS or any(call.func is END_OF_STEP for call in calls[-1:])
+        is_light = all(time_s < BORDER_S for call in calls for time_s, _ in call.estimates)
+        start.is_light = (is_whole or is_typical) and is_light and self._policy.adapts
+        self.gain_s -= start.cost.log_s
+        self._loan_s = max(self._loan_s, 2 * start.cost.log_s)  # the first step often differs from the second
+        if (
+            start.logs == 1
+            and start.is_training
+            and start.parameters
+            and not is_whole
+            and start.cost.estimate_region_gain_s(1) > 0
+        ):
+            self._lend_to_step(2 * TRIES * start.cost.log_s)
+
+    def _lend_to_step(self, time_s: float) -> None:
+        """Let the regions of one step, such as its checkpointed layers, borrow together as a whole step would."""
+        step = self.statistics.native_steps + self.statistics.torch_steps.total()
+        self._step_loan_s = time_s + self._step_loan_s * (step == self._borrowing_step)
+        self._borrowing_step, self._loan_s = step, max(self._loan_s, self._step_loan_s)
+
+    def count_torch(self, start: StepStartRecord, reason: Reason | None, waste: float = 0.0) -> None:
+        """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening. An
+        attempt to replay it has cost ``waste`` times what a replay gains.
+        """
+        self._allowance_s += ALLOWANCE * start.cost.eager_s
+        if reason == THRESHOLD_LOOP and not start.replays:  # a solver stays one, and its logs are long
+            start.fail(reason, TRIES + 1)
+        elif reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
+            of_waiting = max(min(waste, 1) * self._policy.adapts, 1 / (2 * TRIES))
+            start.fail(reason, of_waiting if reason == RARE else 1)
+
+    def forgive(self, first: StepStartRecord, unseen_steps: int) -> None:
+        """Try steps again, after torch has computed so many of them without the follower."""
+        self._allowance_s += unseen_steps * ALLOWANCE * first.cost.eager_s
+        if unseen_steps:
+            first.loss_s, first.skips, first.misses = 0.0, 0, 0
+
+    # -- rule 3 ----------------------------------------------------------------------------------------------------
+
+    def pays_as_region(self, start: StepStartRecord, nodes: int) -> bool:
+        """Return whether the last log should become a region with so many autograd nodes."""
+        cost = start.cost
+        # It may let the rest of its step be followed, and that is judged as a whole.
+        is_trial = self._policy.may_resume or (start.is_training and not start.is_anywhere)
+        return self.takes_all or cost.estimate_region_gain_s(nodes) > 0 or (is_trial and cost.gain_s > BORDER_S)
+
+    def recall_small(self, start: StepStartRecord) -> Reason | None:
+        """Return the reason of a region that has been too small at its present size, unless it gets another try."""
+        reason = start.small_sizes.get(start.size) if start.size else None
+        if self._policy.may_resume:
+            return reason and TOO_SMALL
+        if start.sightings in _RETRIES:
+            start.small_sizes.clear()  # its later calls may have grown
+        return None if start.replays else reason
+
+    def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int) -> None:
+        """Note what the regions of a step have saved, and how many calls were intercepted in vain."""
+        if not (self._policy.may_resume or self.takes_all):
+            first.loss_s = max(first.loss_s + passed_calls * CALL_S - saved_s, 0.0)
+
+    def has_lost(self, first: StepStartRecord) -> bool:
+        """Return whether the steps that begin with this region are left alone."""
+        if first.loss_s > MAX_LOSS_S and first.sightings in _RETRIES:
+            first.loss_s = 0.0
+        return first.loss_s > MAX_LOSS_S
+
+    # -- where steps are divided -----------------------------------------------------------------------------------
+
+    def learn_loop(self, start: StepStartRecord, transcript: Transcript) -> bool:
+        """Let a region have a few rounds of a loop, if steps keep differing and that pays; return whether it does."""
+        if start.new_forms < TRIES or (loop := find_loop(transcript)) is None:
+            return False
+        known = self.loop_heads.get(loop.head.func, {}).get(loop.head, 0)
+        if known == 1 or start.new_forms < TRIES + known:  # the loop may end in any round of a region
+            return False
+        cost = start.cost.scale(1 / loop.rounds)
+        rounds = choose_rounds(cost) if loop.is_uniform and not known else 1
+        if cost.scale(rounds).estimate_region_gain_s(2) <= 0 and not self.takes_all:  # its state, and what it adds up
+            return False
+        self.loop_heads.setdefault(loop.head.func, {})[loop.head] = rounds
+        start.leads_on = True
+        return True
+
+    def ends_rounds(self, func: Any, args: Sequence[Any], transcript: Transcript, position: int) -> bool:
+        """Return whether a call at this position of a region would begin one round of a loop too many."""
+        heads = self.loop_heads.get(func)
+        if not heads or (head := ParameterCall.of(func, args)) not in heads:
+            return False
+        return count_rounds(transcript, head, position) >= heads[head]
+
+    def count_rare_selection(self, site: Hashable, first: StepStartRecord) -> None:
+        """Note that the mask at a line of code has selected too few values for a symbol."""
+        self._rare_selections[site] += 1
+        if 2 * TRIES * self._rare_selections[site] >= first.sightings:
+            self.rare_masks.add(site)

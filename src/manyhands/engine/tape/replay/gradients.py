@@ -1,0 +1,323 @@
+"""The gradient buffers of native programs, and their delivery to ``.grad``.
+
+A hook can read or change anything in the middle of a backward pass, so a step whose parameters have one ends as
+a region. The exceptions are our own `observe_gradient`, and the `reducers` of DistributedDataParallel.
+A ``grad_dtype`` of its own counts as a hook, since autograd converts each part of such a gradient.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import itertools
+import operator
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+from torch.utils.hooks import RemovableHandle
+
+from manyhands._internal.torch_compat.autograd import (
+    get_hook_tables,
+    node_hook_tables,
+    post_accumulate_hooks,
+    run_engine,
+)
+from manyhands._internal.torch_compat.kernels import foreach_add_
+from manyhands._internal.torch_compat.storages import count_storage_users, storage_id
+from manyhands._internal.torch_compat.tensors import make_layout_check
+from manyhands.engine.operators.bindings import walker as w
+from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.tape.ir.memory import make_untracked_alias
+from manyhands.engine.tape.ir.reasons import Cause, Reason
+from manyhands.engine.tape.replay.reducers import (
+    FactorListener,
+    ReducerMark,
+    ReducerNotice,
+    find_early_mark,
+    get_reducer_table,
+)
+
+#: The accessors of `Tensor.grad`.
+GRAD: Any = Tensor.grad
+_get_grad, _set_grad = operator.attrgetter("grad"), GRAD.__set__
+#: Unlike ``detach``, this needs no dispatcher.
+_get_data = operator.attrgetter("data")
+_get_grad_dtype = operator.attrgetter("grad_dtype")
+HOOK_REASON = Reason("a parameter has a hook", Cause.HOOK)
+
+
+class _Observer(functools.partial[None]):
+    """Marks a hook from `observe_gradient`."""
+
+    is_early = False
+    listener: FactorListener | None = None
+
+
+def observe_gradient(
+    parameter: Tensor,
+    notify: Callable[[Tensor], None],
+    *,
+    is_early: bool = False,
+    listener: FactorListener | None = None,
+) -> RemovableHandle:
+    """Call ``notify(parameter)`` once a backward pass has accumulated its gradient.
+
+    A native pass does that at its end, unless the hook ``is_early``. It offers its factors to the ``listener``.
+    """
+    observer = _Observer(notify)
+    observer.is_early, observer.listener = is_early, listener
+    return parameter.register_post_accumulate_grad_hook(observer)  # type: ignore[no-untyped-call, no-any-return]
+
+
+def _find_early_hook(parameter: Tensor) -> _Observer | ReducerMark | None:
+    hooks = reversed(list(post_accumulate_hooks(parameter).values()))  # a new replica's are the last
+    return next((x for x in hooks if isinstance(x, _Observer) and x.is_early), None) or find_early_mark(parameter)
+
+
+def is_awaited_early(parameter: Tensor) -> bool:
+    """Return whether an exchange wants a parameter's gradient while the backward pass goes on."""
+    return _find_early_hook(parameter) is not None
+
+
+def find_factor_listener(parameter: Tensor) -> FactorListener | None:
+    """Return the listener of the exchange that awaits a parameter's gradient early, if there is one."""
+    return None if (hook := _find_early_hook(parameter)) is None else hook.listener
+
+
+class ParameterHooks:
+    """Finds the hooks of parameters and of the autograd nodes that accumulate their gradients."""
+
+    _alive: ClassVar[weakref.WeakSet[ParameterHooks]] = weakref.WeakSet()
+
+    def __init__(self, parameters: Iterable[Tensor]) -> None:
+        self._trained = [parameter for parameter in parameters if parameter.requires_grad]
+        self._nodes = [get_gradient_edge(parameter).node for parameter in self._trained]
+        self._node_tables = [table for node in self._nodes for table in node_hook_tables(node)]
+        self._node_tables += map(get_reducer_table, self._nodes)
+        self._alive.add(self)
+
+    @classmethod
+    def holds_node(cls, parameter: Tensor) -> bool:
+        """Return whether any instance keeps the node of a parameter alive."""
+        return any(p is parameter for hooks in list(cls._alive) for p in hooks._trained)
+
+    def plan_none(self) -> WalkerRow:
+        """Return whether there surely is no hook."""
+        has_no_tables = w.yields(get_hook_tables, self._trained, [(None, None)] * len(self._trained))
+        has_own_dtypes = w.yields(_get_grad_dtype, self._trained, [p.dtype for p in self._trained])
+        return w.all_of(has_no_tables, has_own_dtypes, w.not_(w.call(any, self._node_tables)))
+
+    def find_kinds(self) -> set[type]:
+        """Return the types of all hooks."""
+        tables = itertools.chain(self._node_tables, *map(get_hook_tables, self._trained))
+        conversions = {torch.dtype for p in self._trained if _get_grad_dtype(p) is not p.dtype}
+        return {type(hook) for table in filter(None, tables) for hook in table.values()} | conversions
+
+    def has_foreign(self) -> bool:
+        """Return whether any hook is neither a reducer's nor comes from `observe_gradient`."""
+        return bool(self.find_kinds() - {_Observer, ReducerMark})
+
+
+class GradientBuffers:
+    """One gradient buffer per parameter, which all native programs write and which becomes the parameter's ``.grad``.
+
+    ``find_view`` may return that tensor, if it is part of a flat buffer. Others are allocated here. Autograd makes a
+    new tensor in each step, so these are lent only as long as the loop keeps none beyond ``zero_grad``.
+    """
+
+    def __init__(self, find_view: Callable[[nn.Parameter], Tensor | None] = lambda _: None) -> None:
+        self._find_view = find_view
+        self._own: dict[int, tuple[Tensor, Tensor]] = {}  # by `id`, each parameter with its buffer
+        #: For each tensor that is allocated here, the alias that the loop gets views of; its storage counts them.
+        self.loans: dict[Tensor, Tensor] = {}
+        #: Whether the loop gets copies instead.
+        self.copies = False
+        #: Whether every gradient is zero, so that the next pass need not add to it.
+        self.are_zero = False
+
+    def find(self, leaf: Tensor) -> Tensor:
+        """Return a parameter's gradient buffer, allocating it on first use."""
+        assert isinstance(leaf, nn.Parameter)
+        view = self._find_view(leaf)
+        if view is not None and view.shape == leaf.shape and view.dtype is leaf.dtype:
+            return view
+        _, home = self._own.get(id(leaf), (leaf, None))
+        if home is None or home.shape != leaf.shape or home.dtype is not leaf.dtype:
+            home = torch.empty_like(leaf, requires_grad=False)
+            self._own[id(leaf)] = leaf, home
+            self.loans[home] = make_untracked_alias(home)
+        return home
+
+    def forget(self, parameters: Iterable[int]) -> bool:
+        """Drop the buffers of the parameters with these ids; return whether there were any."""
+        homes = [entry[1] for key in parameters if (entry := self._own.pop(key, None))]
+        if homes:  # a delivery may be reading the table
+            self.loans = dict(self.loans)
+            for home in homes:
+                self.loans.pop(home, None)
+        return bool(homes)
+
+    def keep_only(self, parameters: set[int]) -> None:
+        """Drop the buffers of all parameters but those with these ids."""
+        self.forget(set(self._own) - parameters)
+
+    def clear(self) -> None:
+        """Drop the allocated gradient buffers. The programs that write them must be discarded, too."""
+        self._own.clear()
+        self.loans.clear()
+
+
+class GradientDelivery:
+    """Accumulates the gradients of one program into ``.grad``; ``gradients`` has their buffers by slot."""
+
+    def __init__(self, homes: GradientBuffers, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
+        # The last layer's first, as from autograd: buckets are sent in that order.
+        self.numbers = numbers = sorted(gradients, reverse=True)
+        self.parameters: list[nn.Parameter] = [values[number] for number in numbers]
+        self.homes = homes
+        self._reducers = ReducerNotice(self.parameters)
+        self._targets = [gradients[number] for number in numbers]
+        loans = homes.loans
+        self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in loans]
+        self._loans = [loans[home] for home in self._targets if home in loans]
+        shared = [loans.get(home, home) for home in self._targets]  # no other tensor's memory can be taken away
+        addresses = list(map(Tensor.data_ptr, self._targets))
+        self._storages = [loan.untyped_storage() for loan in self._loans]
+        self._storage_ids = list(map(storage_id, self._loans))
+        self._earlier: list[tuple[Tensor, Tensor]] = []
+        self._grads: list[Any] = []
+        self._is_fresh = True  # no parameter has a gradient
+        #: Returns whether the gradient buffers are still at the addresses that the program writes.
+        self.is_current = w.make_table("has_buffers", [], w.yields(Tensor.data_ptr, shared, addresses))
+        self._is_in_place = False  # each has its buffer as its gradient
+        grads = w.argument(0)
+        have_layouts = w.apply(make_layout_check(self._targets), w.call(tuple, grads))
+        are_in_place = w.all_of(have_layouts, w.yields(Tensor.data_ptr, grads, addresses))
+        self._are_in_place = w.make_table("are_in_place", ["grads"], are_in_place)
+        #: Sets the gradients of parameters that have none.
+        self.hand_over = w.make_table("hand_over_gradients", [], *self._plan_hand_over())
+
+    def plan_fresh(self) -> WalkerRow:
+        """Return whether no parameter has a gradient, and the loop keeps none that the program would overwrite."""
+        are_returned = w.yields(count_storage_users, self._storage_ids, [2] * len(self._loans))
+        return w.all_of(w.yields(_get_grad, self.parameters, [None] * len(self.parameters)), are_returned)
+
+    def _plan_hand_over(self) -> Iterator[WalkerRow]:
+        lend = w.choose(w.fields(self.homes).copies, Tensor.clone, _get_data)
+        if self._loans:
+            yield w.each(_set_grad, self._borrowers, w.each(lend, self._loans))
+        views = [pair for pair in zip(self.parameters, self._targets, strict=True) if pair[1] not in self.homes.loans]
+        if views:
+            yield w.each(_set_grad, *map(list, zip(*views, strict=True)))
+
+    def is_borrowed(self) -> bool:
+        """Return whether the training loop still references an earlier gradient that the program would overwrite."""
+        if not self._loans or self.homes.copies:
+            return False
+        # Each storage is used by its Python object and by the loan; what the loop gets is one more view.
+        views = sum(map(count_storage_users, self._storage_ids)) - 2 * len(self._loans)
+        return bool(views) and views != sum(map(_lies_in, map(_get_grad, self._borrowers), self._loans))
+
+    def will_add(self) -> bool:
+        """Return whether the next pass adds to earlier gradients."""
+        return not self.homes.are_zero and any(p.grad is not None for p in self.parameters)
+
+    def save_earlier(self) -> None:
+        """Put aside the accumulated gradients that the program is about to overwrite."""
+        self._grads = list(map(_get_grad, self.parameters))
+        self._is_fresh = all(map(operator.is_, self._grads, itertools.repeat(None)))
+        self._is_in_place = not self._is_fresh and self._are_in_place(self._grads)
+        if not (self._is_fresh or self.homes.are_zero):
+            pairs = zip(self._grads, self._targets, strict=True)
+            self._earlier = [(home, home.clone()) for grad, home in pairs if self._is_in_place or _lies_in(grad, home)]
+
+    def restore_earlier(self) -> None:
+        """Restore the accumulated gradients saved by `save_earlier`, undoing the native program's writes."""
+        for grad, home in zip(self._grads, self._targets, strict=False):  # none are left after `accumulate`
+            if _lies_in(grad, home):
+                home.zero_()
+        for home, earlier in self._earlier:
+            home.copy_(earlier)
+        self._earlier = []
+        self._grads = []
+
+    def accumulate(self) -> None:
+        """Accumulate the new gradients into ``.grad``."""
+        earlier, self._earlier = self._earlier, []
+        grads, self._grads = self._grads, []
+        self.homes.are_zero = False
+        if earlier:
+            foreach_add_([home for home, _ in earlier], [before for _, before in earlier])
+        loans, lend = self.homes.loans, Tensor.clone if self.homes.copies else _get_data
+        if self._is_fresh:
+            self.hand_over()
+        elif not self._is_in_place:
+            for parameter, home, grad in zip(self.parameters, self._targets, grads, strict=True):
+                if grad is None:
+                    parameter.grad = lend(loans[home]) if home in loans else home
+                elif grad.is_sparse:
+                    parameter.grad = home + grad
+                elif not _lies_in(grad, home):
+                    grad.detach().add_(home)
+
+    def finish(self, inputs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        """Call the hooks that follow accumulation, and let torch go on from ``inputs`` and their gradients."""
+        if any(itertools.chain.from_iterable(map(get_hook_tables, self.parameters))):
+            with torch.no_grad():
+                for parameter in self.parameters:
+                    for notify in list(post_accumulate_hooks(parameter).values()):
+                        notify(parameter)
+        if (root := self._reducers.find_root()) is not None:
+            run_pass((root,), (root.detach(),), retains=True)
+        if inputs:
+            run_pass(*zip(*inputs, strict=True))
+
+
+class GradientSnapshot:
+    """The ``.grad`` of a delivery's parameters before a backward pass that is checked."""
+
+    def __init__(self, delivery: GradientDelivery) -> None:
+        self._parameters = dict(zip(delivery.numbers, delivery.parameters, strict=True))
+        self._grads = {n: p.grad for n, p in self._parameters.items() if p.grad is not None}
+        self._values = {n: x.detach().clone() for n, x in self._grads.items() if x.is_sparse or x.any()}
+
+    def find_added(self, expected: Mapping[int, Tensor]) -> dict[int, Tensor]:
+        """Return what each ``.grad`` has gained, or the ``expected`` value where the sum's rounding hides the rest."""
+        added = {n: p.grad.detach() for n, p in self._parameters.items() if p.grad is not None}
+        for number in self._values.keys() & added.keys() & expected.keys():
+            total, earlier = added[number], self._values[number].to_dense()
+            if torch.equal(total, wanted := earlier + expected[number]):
+                added[number] = expected[number]
+                continue
+            rounding = 2 * torch.finfo(total.dtype).eps
+            is_hidden = torch.isclose(total, wanted, rtol=rounding, atol=0.0, equal_nan=True)
+            added[number] = torch.where(is_hidden, expected[number], total - earlier)
+        return added
+
+    def restore(self) -> None:
+        """Give each parameter its earlier gradient, with the earlier values."""
+        for number, parameter in self._parameters.items():
+            parameter.grad = grad = self._grads.get(number)
+            if grad is not None and not grad.is_sparse:
+                grad.detach().copy_(self._values[number]) if number in self._values else grad.detach().zero_()
+
+
+def run_pass(roots: Sequence[Tensor], gradients: Sequence[Tensor], *, retains: bool = False) -> None:
+    """Run a backward pass that adds to ``.grad``."""
+    if run_engine is None:
+        run_torch_backward(roots, gradients, retains=retains)
+    else:
+        run_engine(roots, gradients, retains, False, (), allow_unreachable=True, accumulate_grad=True)
+
+
+def run_torch_backward(roots: Any, gradients: Any, *, retains: bool = False) -> None:
+    """Call `torch.autograd.backward` without the wrappers installed for a user's loop, which already saw this pass."""
+    inspect.unwrap(torch.autograd.backward)(roots, gradients, retains)
+
+
+def _lies_in(grad: Tensor | None, home: Tensor) -> bool:
+    return grad is home or (grad is not None and not grad.is_sparse and grad.data_ptr() == home.data_ptr())

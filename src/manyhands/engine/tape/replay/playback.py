@@ -1,0 +1,234 @@
+"""Plays logged calls again under the recorder, and lowers the operators that it has seen."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.draws import repeat_draws
+from manyhands._internal.shortcuts import is_enabled
+from manyhands._internal.torch_compat.operators import operator_name
+from manyhands.engine.operators.bindings.kernels import count_threads
+from manyhands.engine.tape.compile.passes import remove_dead, run_pass
+from manyhands.engine.tape.defer.bounds import NeedsCut
+from manyhands.engine.tape.ir import deferrable, verifier
+from manyhands.engine.tape.ir.attention import AttentionCall
+from manyhands.engine.tape.ir.calls import (
+    END_OF_STEP,
+    CallEffect,
+    SlotRole,
+    TensorMetadata,
+    TranscriptCall,
+    iter_results,
+    iter_slots,
+    list_integers,
+    replace_integers,
+)
+from manyhands.engine.tape.ir.functions import PureFunction
+from manyhands.engine.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View, get_buffers
+from manyhands.engine.tape.ir.memory import make_separate_alias
+from manyhands.engine.tape.ir.reasons import Cause, Reason, UnrecordableStep
+from manyhands.engine.tape.ir.sizes import get_hint
+from manyhands.engine.tape.lower import rules
+from manyhands.engine.tape.lower.accumulation import accumulate_in_place
+from manyhands.engine.tape.lower.attention_fusion import fuse_attention
+from manyhands.engine.tape.lower.builder import Builder
+from manyhands.engine.tape.lower.dead_rows.needs import mark_live_rows
+from manyhands.engine.tape.lower.dead_rows.schedule import wait_for_flags
+from manyhands.engine.tape.lower.exactness import find_exactness
+from manyhands.engine.tape.lower.layout import arrange_feature_maps
+from manyhands.engine.tape.lower.reuse import reuse_products
+from manyhands.engine.tape.lower.widening import widen_operators
+from manyhands.engine.tape.match.tape import Tape
+from manyhands.engine.tape.match.variation import Symbols
+from manyhands.engine.tape.replay.history import Edge
+from manyhands.engine.tape.trace.functions import trace_function
+from manyhands.engine.tape.trace.graph import SavedValues
+from manyhands.engine.tape.trace.recorder import AtenRecorder
+from manyhands.engine.tape.trace.spectra import NarrowSpectra, narrow_spectra
+from manyhands.engine.tape.trace.symbolic import SymbolicRecorder
+
+#: A program copies each result of torch's operators. It gains nothing if those exceed both this and its kernels'.
+MAX_TORCH_RESULTS_B = 2**20
+#: The descriptions of a tensor that depend on its sizes.
+SIZE_QUERIES = frozenset({"size", "shape", "numel", "nelement", "stride", "__len__", "is_contiguous", "is_same_size"})
+
+
+class Playback:
+    """One recording of a tape's calls on its copies of the inputs.
+
+    Unless it ``keeps_graph``, each parameter has a buffer of its own, so that a program can read it anywhere.
+    """
+
+    def __init__(self, tape: Tape, symbols: Symbols | None, *, keeps_graph: bool = False) -> None:
+        self._tape = tape
+        self.symbols = symbols
+        self._transcript = transcript = tape.transcript
+        self.recorder = AtenRecorder() if symbols is None else SymbolicRecorder(symbols.space)
+        self.saved = SavedValues(self.recorder, tape.numbers, tape.values)
+        #: The value of each slot, until its last use.
+        self.values = {
+            number: self._make_argument(number)
+            for number, slot in enumerate(transcript.slots)
+            if slot.role is not SlotRole.RESULT
+        }
+        for number in () if keeps_graph else transcript.find_slots(SlotRole.PARAMETER):
+            parameter = self.values[number]
+            self.values[number] = make_separate_alias(parameter).requires_grad_(parameter.requires_grad)
+        #: The parameters and inputs that require gradients.
+        self.leaves = {n: x for n, x in self.values.items() if isinstance(x, Tensor) and x.requires_grad}
+        self.views: dict[int, View] = {}
+        #: Of each slot at its last use: whether it requires gradients and is a leaf, and its edge if it has one.
+        self._flags: dict[int, tuple[bool, bool]] = {}
+        self.edges: dict[int, Edge] = {}
+        #: Those that were detached in place.
+        self.detached: set[int] = set()
+        self.spectra = NarrowSpectra(set(), {})
+        #: Whether the lowered code may put a call off beyond any pause.
+        self.is_reordered = False
+        self._functions: dict[PureFunction, Callable[..., Any]] = {}
+        #: The values of the symbols.
+        self.sizes = [] if symbols is None else [symbol.value for symbol in symbols.space.symbols]
+
+    def _make_argument(self, number: int) -> Any:
+        role, value, *_ = self._transcript.slots[number]
+        integers = None if self.symbols is None else self.symbols.integers.get(number)
+        if role is SlotRole.NUMBER:
+            return self._tape.numbers[number]
+        if role is not SlotRole.INPUT:
+            return replace_integers(value, tuple(map(self.recorder.to_argument, integers))) if integers else value
+        x = self._tape.inputs.copies[number].detach()
+        if integers:
+            x = self.recorder.wrap(x, *replace_integers(value, integers)[:2])
+        return x.requires_grad_(value.requires_grad)
+
+    def play_forward(self, kept: Collection[int], after_call: Callable[[int], None] = lambda _: None) -> None:
+        """Record the calls, with a pause at each that cannot wait. The slots ``kept`` stay in `values`."""
+        values = self.values
+        if self.symbols is None and is_enabled("spectra") and not self._transcript.has_half:
+            self.spectra = narrow_spectra(self._transcript, kept)
+        with self.saved.hooks(), self.recorder:
+            for index, call in self._transcript.iter_calls(values, kept):
+                if call.effect is CallEffect.DESCRIBES:
+                    self._describe(call)
+                    continue
+                self.saved.is_drawing = call.draws
+                self.saved.arguments = {id(values[number]): number for number in iter_slots(call.arguments)}
+                if call.computes:
+                    with repeat_draws(self._tape.states.get(index)), call.restore_settings():
+                        values.update(iter_results(call.result, self._play(index, call)))
+                views = self._note(iter_slots((*call.arguments, call.result)))
+                self._check_symbols(index, call)
+                after_call(index)
+                if call.pauses:
+                    self.recorder.pause(() if call.computes else views)
+            self._note(values)
+
+    def _play(self, index: int, call: TranscriptCall) -> Any:
+        func = self.spectra.calls.get(index, call.func)
+        if isinstance(func, PureFunction):
+            func = self._functions.get(func) or self._functions.setdefault(func, self._trace(func))
+        return call.initialize(self.recorder.call(func, *call.bind(self.values)))
+
+    def _trace(self, function: PureFunction) -> Callable[..., Any]:
+        saved, is_whole = self.saved, self._transcript.calls[-1].func is END_OF_STEP
+        return trace_function(function, self.recorder, lambda: is_whole and saved.is_in_backward)
+
+    def _check_symbols(self, index: int, call: TranscriptCall) -> None:
+        if self.symbols is not None and self.symbols.must_vary:
+            space = self.symbols.space
+            varying = (symbol for n, symbol in enumerate(space.symbols) if n not in self.symbols.guessed)
+            if any(isinstance(space.simplify(symbol), int) for symbol in varying):
+                raise NeedsCut(Reason(f"{get_function_name(call.func)} needs constant sizes"), index)
+
+    def _describe(self, call: TranscriptCall) -> None:
+        if self.symbols is not None and get_function_name(call.func) in SIZE_QUERIES:
+            assert isinstance(call.result, int)
+            result = call.play(self.values)
+            logged = self._transcript.slots[call.result].value
+            if isinstance(logged, bool):
+                _require_same(bool(result), logged)
+            else:
+                integers = tuple(map(self.recorder.from_result, result if isinstance(result, tuple) else [result]))
+                _require_same(tuple(map(get_hint, integers)), list_integers(logged))
+                self.symbols.integers[call.result] = integers
+
+    def _note(self, numbers: Iterable[int]) -> list[View]:
+        views = []
+        for number in numbers:
+            if isinstance(x := self.values[number], Tensor):
+                if number not in self.views:
+                    self.views[number] = self.recorder.view_of(x)
+                views.append(self.views[number])
+                self._flags[number] = x.requires_grad, x.is_leaf
+                if x.requires_grad:
+                    self.edges[number] = x.grad_fn, x.output_nr
+                elif self.edges.pop(number, None):
+                    self.detached.add(number)
+        return views
+
+    def finish(self) -> None:
+        """End the recording after its backward pass, and check its operators. Raises `UnrecordableStep`."""
+        self.saved.end()
+        self.recorder.finish()
+        if self.symbols is not None:
+            self._finish_sizes(self.symbols)
+        written = {self.views[number].buffer for number in self._transcript.written}
+        for call in self.recorder.code:
+            if isinstance(call, TorchCall):
+                deferrable.require_listed(call.operator)
+                if any(buffer.storage is not None for buffer in call.writes - written):
+                    raise UnrecordableStep(f"{operator_name(call.operator)} changes a constant or a parameter")
+        if verifier.find_unwritten_read(self.recorder.code) is not None:
+            raise UnrecordableStep("a torch function fills a tensor without an operator", Cause.CALL)
+
+    def _finish_sizes(self, symbols: Symbols) -> None:
+        self.views = {number: self.recorder.simplify(view) for number, view in self.views.items()}
+        for number, integers in symbols.integers.items():
+            symbols.integers[number] = tuple(map(symbols.space.simplify, integers))
+        for number in self._transcript.find_slots(SlotRole.RESULT):
+            view, logged = self.views[number], self._transcript.slots[number].value
+            _require_same(view.dtype, logged.dtype)
+            matters = [True] * len(logged.shape) + [size > 1 for size in logged.shape]
+            symbols.integers[number] = integers = (*view.shape, *view.stride)
+            _require_same(
+                *(list(itertools.compress(x, matters)) for x in (map(get_hint, integers), list_integers(logged)))
+            )
+
+    def find_form(self, number: int) -> TensorMetadata:
+        """Return the metadata that a slot had at its last use, with expressions for sizes."""
+        view = self.views[number]
+        return TensorMetadata(view.shape, view.stride, view.dtype, *self._flags[number])
+
+    def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
+        """Lower the recorded operators. The buffers ``kept`` keep their layout."""
+        code = run_pass("widening", widen_operators, self.recorder.code, kept)
+        code = run_pass("reuse", reuse_products, code, kept)
+        code = run_pass("accumulation", accumulate_in_place, code, kept)
+        builder = Builder(count_threads(), find_exactness(code, kept))
+        code = run_pass("layout", arrange_feature_maps, code, kept)
+        code = run_pass("dead_code", remove_dead, code, kept)
+        code = run_pass("attention", fuse_attention, code, kept, builder.threads)
+        code = run_pass("dead_code", remove_dead, code, kept)
+        if not self._functions:  # their backward passes may read anything
+            code = run_pass("dead_rows", mark_live_rows, code, kept, {self.views[n].buffer for n in self.leaves})
+        rules.lower(code, builder)
+        if flags := get_buffers(x.live_rows for x in code if isinstance(x, TorchCall | AttentionCall)):
+            builder.code, self.is_reordered = wait_for_flags(builder.code, flags), True
+        torch_B = _measure_results_B([x for x in builder.code if isinstance(x, TorchCall)])
+        if torch_B > max(MAX_TORCH_RESULTS_B, _measure_results_B(builder.code) - torch_B):
+            raise UnrecordableStep("most of its work has no native kernel")
+        return builder
+
+
+def _require_same(derived: object, logged: object) -> None:
+    if derived != logged:
+        raise UnrecordableStep("a result has another layout when its sizes are symbols")
+
+
+def _measure_results_B(code: Sequence[Instruction]) -> int:
+    return sum(get_hint(buffer.size_B) for x in code for buffer in x.writes)

@@ -1,0 +1,38 @@
+"""The strategies: when and how the workers' replicas of a model are synchronized.
+
+Each class is an attribute of this package, such as ``mh.strategies.Local``, and is imported on first use. A new
+strategy is one file and one line in `strategies`; an import in ``__init__.pyi`` shows it to type checkers.
+"""
+
+import pkgutil
+
+from manyhands._internal.lazy_exports import export_lazily
+from manyhands._internal.registry import Registry
+
+strategies = Registry(
+    "strategy",
+    {
+        "synchronous": "manyhands.parallel.strategies.synchronous:Synchronous",
+        "sandblaster": "manyhands.parallel.strategies.sandblaster:Sandblaster",
+        "backup_workers": "manyhands.parallel.strategies.backup_workers:BackupWorkers",
+        "ssp": "manyhands.parallel.strategies.ssp:StaleSynchronous",
+        "asynchronous": "manyhands.parallel.strategies.asynchronous:Asynchronous",
+        "downpour": "manyhands.parallel.strategies.downpour:Downpour",
+        "hogwild": "manyhands.parallel.strategies.hogwild:Hogwild",
+        "local": "manyhands.parallel.strategies.local:Local",
+        "parallel_sgd": "manyhands.parallel.strategies.parallel_sgd:ParallelSGD",
+        "diloco": "manyhands.parallel.strategies.diloco:DiLoCo",
+        "elastic": "manyhands.parallel.strategies.elastic:Elastic",
+        "replica_average": "manyhands.parallel.strategies.replica_average:ReplicaAverage",
+        "slice_update": "manyhands.parallel.strategies.slice_update:SliceUpdate",
+        "slice_own_batch": "manyhands.parallel.strategies.slice_own_batch:SliceOwnBatch",
+        "gossip": "manyhands.parallel.strategies.gossip:Gossip",
+        "push_sum": "manyhands.parallel.strategies.push_sum:PushSum",
+        "asynchronous_gossip": "manyhands.parallel.strategies.asynchronous_gossip:AsynchronousGossip",
+    },
+)
+
+# Strategies that partition the model have a registry of their own, in a package that this one does not depend on.
+export_lazily(
+    __name__, [*strategies.values(), *pkgutil.resolve_name("manyhands.parallel.partitions:cut_strategies").values()]
+)

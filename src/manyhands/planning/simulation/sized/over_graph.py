@@ -1,0 +1,101 @@
+"""Simulates workers that exchange messages with graph neighbors, by running one rank and tracking a clock for each.
+
+The strategy's code runs as one of two ranks. When it sends to the other, every worker sends a message of that size to
+each of its neighbors in the graph of the full size; when it receives, every worker waits for all of its senders:
+
+    send      for each neighbor q in turn:   T_p ← T_p + cost(p, q);   A_q ← max(A_q, T_p)
+    receive   T_q ← max(T_q, A_q)
+
+Guarantee: on regular graphs the same clocks as if every rank ran by itself, up to rounding. Approximations: random
+graphs are drawn anew (`edges`), and on the complete graph each worker's messages are spread evenly over its sending.
+"""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass, replace
+
+import numpy as np
+from torch import Tensor
+
+from manyhands.communication.communicator import DONE, Received, Work
+from manyhands.communication.compression.compressor import Compressor
+from manyhands.parallel.strategies.common.neighbors import GraphStrategy
+from manyhands.planning.simulation.costs.compute import ComputeClock
+from manyhands.planning.simulation.costs.exchange import ExchangeCosts
+from manyhands.planning.simulation.result import SimulationOutcome
+from manyhands.planning.simulation.sized import edges
+from manyhands.planning.simulation.sized import run as sized_run
+from manyhands.planning.simulation.sized.folded import AllRanks, FoldedCommunicator, Vector
+
+
+class GraphCommunicator(FoldedCommunicator):
+    """A simulated communicator that acts as rank 0 of two, and applies each send and receive to the clocks of all
+    workers along the graph's edges.
+    """
+
+    def __init__(self, strategy: GraphStrategy, workers: int, prices: ExchangeCosts, *, shares_memory: bool) -> None:
+        super().__init__(2, prices, alike=False, shares_memory=shares_memory)
+        self._prices, self._every, self._everyone = prices, strategy.every, AllRanks(range(workers))
+        self.clocks, self.wait_s, self._arrivals = np.zeros(workers), np.zeros(workers), np.zeros(workers)
+        self._ranks = np.arange(workers)
+        self._sent: list[Tensor] = []
+        self._sent_after_s = functools.cache(self._estimate_round)
+        self.rounds = edges.build_edge_rounds(strategy, workers)
+        self.degree = workers - 1 if self.rounds is None else len(self.rounds[0])
+
+    def _estimate_round(self, number: int, size_B: int) -> Vector:
+        """Compute when each rank has sent each of its messages; on the complete graph, only its last one."""
+        ranks, sends_s = self._ranks, functools.partial(self._prices.sends_s, size_B)
+        if self.rounds is not None:
+            return np.cumsum([sends_s(ranks, receivers) for receivers in self.rounds[number]], axis=0)
+        sites = np.split(ranks, ranks[:: self._prices.per_site][1:])
+        middles = [site[len(site) // 2] for site in sites]
+        totals_s = [sends_s(np.full(self.degree, p), np.delete(ranks, p)).sum() for p in middles]
+        return np.repeat(totals_s, [len(site) for site in sites])[None]
+
+    def _send(self, x: Tensor, to: int, tag: int) -> Work:
+        number = 0 if self.rounds is None else (self.step or 0) // self._every % len(self.rounds)
+        after_s = self._sent_after_s(number, x.nbytes)
+        if self.rounds is None:
+            last = np.argmax(self.clocks + after_s[0])
+            self._arrivals = self.clocks[last] + after_s[0, last] * (self._ranks + 1) / len(self._ranks)
+        else:
+            for receivers, seconds in zip(self.rounds[number], after_s, strict=True):
+                np.maximum.at(self._arrivals, receivers, self.clocks + seconds)
+        self.clocks = self.clocks + after_s[-1]
+        self.counters.communicate_s += float(after_s[-1, 0])
+        self._sent.append(x)
+        return DONE
+
+    def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
+        began, self.clocks = self.clocks, np.maximum(self.clocks, self._arrivals)
+        self.wait_s += self.clocks - began
+        return Received(1, like.copy_(self._sent.pop(0)))
+
+
+@dataclass(frozen=True)
+class _GraphComputeClock(ComputeClock):
+    """A compute clock that charges for decoding one payload per graph neighbor whenever the strategy decodes one."""
+
+    degree: int
+
+    def code(self, compressor: Compressor, numel: int, encoded: float, decoded: float) -> float:
+        return super().code(compressor, numel, encoded, decoded if encoded else decoded * self.degree)
+
+
+def run(sized: sized_run.SizedRun, prices: ExchangeCosts) -> SimulationOutcome:
+    """Simulate a run of two or more workers, whose strategy exchanges messages over a graph."""
+    strategy = sized.strategy
+    assert isinstance(strategy, GraphStrategy)
+    comm = GraphCommunicator(strategy, sized.workers, prices, shares_memory=sized.shares_memory)
+    pair = replace(strategy, graph=strategy.choices[0], degree=None)
+    pace = _GraphComputeClock(sized.cost, sized.delays.rows(), comm.elapse, comm.degree)
+    outcome = sized_run.run_on_one_rank(replace(sized, strategy=pair), comm, pace, prices, None)
+    outcome.how = "graph"
+    outcome.clocks.sent_B *= comm.degree
+    if comm.rounds is None:
+        outcome.approximations.append("a worker's messages to all others leave at even intervals")
+    elif strategy.graph in edges.REDRAWN_GRAPHS:
+        outcome.approximations.append("the graph is another random one of the same degree")
+    return outcome

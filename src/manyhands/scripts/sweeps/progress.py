@@ -1,0 +1,88 @@
+"""Shows a sweep's progress on standard error: a line for each result, and on a terminal a bar below them."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import sys
+from datetime import timedelta
+
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+from manyhands._internal.reports.formatting import format_number, format_seconds
+from manyhands.errors import escape_controls
+from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
+from manyhands.scripts.sweeps.metrics import parse_metrics
+from manyhands.scripts.sweeps.results import explain_failure
+from manyhands.scripts.sweeps.runner import TrialQueue
+from manyhands.scripts.sweeps.settings import format_settings, name_trial
+from manyhands.scripts.sweeps.sweep import ScriptSweep
+
+log = logging.getLogger(__name__)
+
+
+class SweepProgress(TrialQueue):
+    """The command's own queue, with the trials that are missing. A context manager."""
+
+    def __init__(self, sweep: ScriptSweep, folder: SweepFolder) -> None:
+        self.missing = folder.list_missing(sweep)
+        super().__init__(self.missing)
+        self._sweep = sweep
+        self._folder = folder
+        self._metrics = parse_metrics(sweep.metrics)
+        self._ended = self._failed = 0
+        self._total_s = 0.0
+        console = Console(stderr=True)
+        self._bar = Progress(
+            *(BarColumn(bar_width=20), MofNCompleteColumn(), TimeElapsedColumn(), TextColumn("{task.description}")),
+            console=console,
+            auto_refresh=False,  # which would take a thread
+            transient=True,
+            disable=not console.is_interactive,
+        )
+        self._task = self._bar.add_task("", total=len(self.missing))
+
+    def __enter__(self) -> SweepProgress:
+        self._bar.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if not self._bar.disable:
+            with contextlib.suppress(OSError):  # the terminal was closed
+                self._bar.stop()
+
+    def note_result(self, record: TrialRecord) -> None:
+        """Print a trial's line, and its warnings unless another trial has had them."""
+        self._ended += 1
+        self._failed += record.status == "failed"
+        self._total_s += record.seconds or 0.0
+        trial = self._folder.trials / name_trial(record.settings)
+        if record.status == "done":
+            values = [
+                f"{x.name} {format_number(found.value)}"
+                for x in self._metrics
+                if (found := x.read(trial, record.settings))
+            ]
+            outcome = ", ".join([f"done in {format_seconds(record.seconds or 0.0)}", *values])
+        else:
+            outcome = explain_failure(record, trial)
+        settings = format_settings({name: record.settings.get(name, "") for name in self._sweep.grid.names})
+        with contextlib.suppress(OSError):
+            sys.stderr.write(escape_controls(f"[{self._ended}/{len(self.missing)}] {settings}: {outcome}") + "\n")
+        for note in record.notes:
+            log.warning("%s", note)
+
+    def note_state(self, held: list[int], limit: int) -> None:
+        """Redraw the bar."""
+        self.show(len(held))
+
+    def show(self, running: int) -> None:
+        """Redraw the bar, while so many trials run."""
+        parts = [f"{running} running", *[f"{self._failed} failed"] * bool(self._failed)]
+        if self._ended and running:
+            rounds = math.ceil((len(self.missing) - self._ended) / running)
+            parts.append(f"about {timedelta(seconds=round(rounds * self._total_s / self._ended))} left")
+        with contextlib.suppress(OSError):
+            self._bar.update(self._task, completed=self._ended, description=", ".join(parts), refresh=True)

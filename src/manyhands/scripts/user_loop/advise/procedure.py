@@ -1,0 +1,277 @@
+"""Runs `manyhands advise`: times a script with several worker counts in alternation, and builds the result table."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import os
+import shlex
+import statistics
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from manyhands._internal import cuda_requests
+from manyhands.api.plans.resolve_plan import load_prediction_cluster
+from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
+from manyhands.scripts.user_loop.advise.prediction import predict_row
+from manyhands.scripts.user_loop.advise.result import AdviceRow, ScriptAdvice
+from manyhands.scripts.user_loop.advise.stopwatch import TrialTiming
+from manyhands.scripts.user_loop.advise.trial import AdviseTrial, AdviseTrialRunner
+from manyhands.scripts.user_loop.dry_run.launch import check_system
+from manyhands.scripts.user_loop.dry_run.ranks import LaunchedRanks, lead_or_serve
+from manyhands.scripts.user_loop.plan import resolve_loop_plan
+from manyhands.scripts.user_loop.run.source import ScriptSource, check_script
+from manyhands.scripts.user_loop.step_times import STEP_PHASES
+from manyhands.training.machine_facts import collect_machine_environment
+from manyhands.training.plan import PlanEnvironment, ResolvedPlan
+
+#: Each trial is run this often, so that the error includes what differs from one start to the next.
+ROUNDS = 2
+#: Predictions are for one machine, and none has more cores.
+MAX_WORKERS = 1024
+#: No trial is repeated or predicted that would end later than this many times ``seconds`` after the start.
+PATIENCE = 22
+
+
+def advise(
+    script: Path,
+    arguments: Sequence[str] = (),
+    *,
+    workers: Sequence[int] | None = None,
+    seconds: float = 4.0,
+    timeout_s: float = 120.0,
+    unprotected: bool = False,
+    progress: Callable[[str], None] = lambda _: None,
+) -> ScriptAdvice | None:
+    """Time a script's training steps unchanged and with each worker count, for ``seconds`` each; return the advice.
+
+    Every start of the script may take ``timeout_s`` on top. If it fails only on several workers, a note says so.
+    ``unprotected`` runs it even where the system cannot guarantee that existing files stay as they are. Under
+    ``--hosts`` or torchrun, rank 0 times its own machine and all ranks together, and the other ranks get None.
+    """
+    facts = collect_machine_environment()
+    is_launched = facts.launcher == "torchrun" and (facts.launched or 1) > 1
+    own = dataclasses.replace(facts, launched=None, launcher=None) if is_launched else facts
+
+    def resolve() -> ResolvedPlan:
+        _check_options(workers or (), seconds, timeout_s)
+        check_script(script)
+        check_system("advise", own, unprotected=unprotected)
+        return resolve_loop_plan({}, facts)
+
+    def lead(_: ResolvedPlan, ranks: LaunchedRanks | None) -> ScriptAdvice:
+        command = str(script), *arguments
+        trials = AdviseTrialRunner(
+            command, own, seconds=seconds / ROUNDS, timeout_s=timeout_s, unprotected=unprotected, ranks=ranks
+        )
+        return _measure(command, trials, own, workers, [] if ranks is None else ranks.hosts, seconds, progress)
+
+    if is_launched:
+        return lead_or_serve(facts, resolve, lead, timeout_s=timeout_s + seconds, unprotected=unprotected)
+    return lead(resolve(), None)
+
+
+def _measure(
+    command: tuple[str, ...],
+    trials: AdviseTrialRunner,
+    facts: PlanEnvironment,
+    workers: Sequence[int] | None,
+    hosts: Sequence[str],
+    seconds: float,
+    progress: Callable[[str], None],
+) -> ScriptAdvice:
+    load, source, began_s = os.getloadavg()[0], ScriptSource(command[0]), time.monotonic()
+    progress(f"timing {command[0]} as it is")
+    plain, first = _time_unchanged(trials, source)
+    others, notes = _choose_trials(plain, first, workers, facts, len(hosts), may_distribute=source.may_distribute)
+    timings, took_s = {plain: [first]}, {plain: time.monotonic() - began_s}
+    waiting = collections.deque([*others, *[plain] * (ROUNDS > 1)])
+    while waiting:
+        trial, now_s = waiting.popleft(), time.monotonic()
+        is_optional = trial in timings or (trial.shares > trial.workers and not workers)
+        if is_optional and now_s - began_s + took_s.get(trial, max(took_s.values())) > PATIENCE * seconds:
+            continue
+        progress(f"timing {trial}{' again' * (trial in timings)}")
+        try:
+            timing = trials.run(trial)
+            _check_usable(trial, timing)
+        except ManyhandsError as e:
+            if trial == plain:
+                raise
+            timings.pop(trial, None)
+            if trial.is_ranked and trial.workers > 1 and not plain.is_ranked and not source.starts_group:
+                joining = {"is_ranked": False, "is_accelerated": False, "loaders": tuple(first.loaders)}
+                waiting.appendleft(dataclasses.replace(trial, **joining))  # type: ignore[arg-type]
+            else:
+                notes.append(f"No row for {trial}: {e}")
+            continue
+        timings.setdefault(trial, []).append(timing)
+        took_s[trial] = time.monotonic() - now_s
+        waiting += [trial] * (len(timings[trial]) < ROUNDS)
+    rows = tuple(_build_row(trial, own, first, hosts) for trial, own in timings.items())
+    if load > facts.cores:
+        notes.append(
+            f"The machine was busy (load {load:.1f}), which slows several workers most. Measure when it is idle."
+        )
+    notes += [*_iter_timing_notes(first, rows, seconds), *_iter_file_notes(trials)]
+    return ScriptAdvice(
+        command,
+        first.joined,
+        rows,
+        strategy=first.strategy or ScriptAdvice.strategy,
+        notes=tuple(notes),
+        discarded_files=tuple(sorted(trials.discarded)),
+        cores=facts.cores,
+        host_options=_format_hosts(hosts),
+        translates_cuda=os.environ.get(cuda_requests.VARIABLE) == "1",
+    )
+
+
+def _time_unchanged(trials: AdviseTrialRunner, source: ScriptSource) -> tuple[AdviseTrial, TrialTiming]:
+    """Time the script under ``python``, or as torchrun's only rank if it needs that."""
+    try:
+        return AdviseTrial(), trials.run(AdviseTrial())
+    except WorkerFailed:
+        if not source.starts_group:
+            raise
+    return AdviseTrial(is_ranked=True), trials.run(AdviseTrial(is_ranked=True))
+
+
+def _format_hosts(hosts: Sequence[str]) -> tuple[str, ...]:
+    """Return the options that reach the hosts as this command has."""
+    repeated = shlex.split(os.environ.get("MANYHANDS_HOST_OPTIONS", ""))
+    if not hosts or any(word.startswith("--hosts=") for word in repeated):
+        return tuple(repeated)
+    counts = collections.Counter(f"[{name}]" if name.count(":") > 1 else name for name in hosts)
+    return "--hosts", ",".join(name + f":{count}" * (count > 1) for name, count in counts.items()), *repeated
+
+
+def list_default_worker_counts(cores: int) -> list[int]:
+    """Return the powers of two up to the first beyond ``cores``, and ``cores`` itself.
+
+    >>> list_default_worker_counts(2), list_default_worker_counts(6)
+    ([1, 2, 4], [1, 2, 4, 6, 8])
+    """
+    return sorted({cores, *(2**k for k in range(max(cores, 2).bit_length() + 1))})
+
+
+def list_thread_counts(most: int) -> list[int]:
+    """Return all threads, half of them, and the powers of four below that.
+
+    >>> list_thread_counts(2), list_thread_counts(24)
+    ([2, 1], [24, 12, 4, 1])
+    """
+    return sorted({most, max(most // 2, 1), *(4**k for k in range(most) if 4**k < most // 2)}, reverse=True)
+
+
+def _check_options(workers: Sequence[int], seconds: float, timeout_s: float) -> None:
+    for name, value, example in (("seconds", seconds, 4), ("timeout", timeout_s, 120)):
+        if not value > 0:
+            raise BadInput(f"--{name} {value:g}: a duration is above 0. Use e.g. --{name} {example}.")
+    for count in workers:
+        if not 1 <= count <= MAX_WORKERS:
+            raise BadInput(f"--workers {count}: advise covers 1 to {MAX_WORKERS} workers. Use e.g. --workers 1,2,4.")
+
+
+def _choose_trials(
+    plain: AdviseTrial,
+    first: TrialTiming,
+    workers: Sequence[int] | None,
+    facts: PlanEnvironment,
+    ranks: int,
+    *,
+    may_distribute: bool,
+) -> tuple[list[AdviseTrial], list[str]]:
+    """Return the timing trials to run after the unchanged script's, and notes on the trials that are impossible."""
+    if first.joined and first.strategy is None:
+        return [], ["No other rows: the script joins, but does not give its optimizer to worker.prepare()."]
+    on_cpu = first.device == "cpu"
+    places = facts.cores if on_cpu else max(facts.gpus, 1)
+    alone = dataclasses.replace(plain, counts_passes=not first.has_optimizer)
+    trials, notes = [], []
+    if on_cpu and not first.joined:
+        trials = [dataclasses.replace(alone, threads=n, is_accelerated=True) for n in list_thread_counts(first.threads)]
+    if may_distribute:
+        several = dataclasses.replace(alone, is_ranked=True, is_accelerated=True)
+    elif first.has_optimizer:
+        several = dataclasses.replace(
+            alone, device=first.device, loaders=None if first.joined else tuple(first.loaders)
+        )
+    else:
+        return trials, ["No rows for several workers: they need a torch optimizer, and the script updates by itself."]
+    if ranks:
+        trials.append(dataclasses.replace(several, workers=ranks, shares=ranks, is_on_hosts=True))
+    for count in sorted(set(workers or list_default_worker_counts(places))):
+        if count > places and not on_cpu:
+            notes.append(f"No row for {count} workers: each needs a GPU, and advise predicts only for cores.")
+        elif count > places and may_distribute:
+            notes += [f"No row for {count} workers: the script divides its work itself, so each needs a core."] * bool(
+                workers
+            )
+        elif count > 1:
+            trials.append(dataclasses.replace(several, workers=min(count, places), shares=count))
+        elif on_cpu and first.joined and first.threads > 1:  # a small model is fastest on one thread
+            trials.append(dataclasses.replace(several, threads=1))
+    return trials, notes
+
+
+def _check_usable(trial: AdviseTrial, timing: TrialTiming) -> None:
+    if trial.is_accelerated and trial.threads not in (0, timing.threads):
+        raise BadInput(f"the script sets its own number of threads, {timing.threads}.")
+    if trial.is_ranked and trial.workers > 1 and not timing.distributed:
+        raise BadInput("the script has started no process group, so each would do all of the work.")
+    if trial.loaders is not None and timing.strategy is None:
+        raise BadInput("the script calls no backward(), where advise would prepare it. Call worker.prepare() in it.")
+    if trial.shares > trial.workers and timing.split:
+        raise BadInput("the plan divides the model or its update, which advise can only measure. Use more cores.")
+
+
+def _build_row(
+    trial: AdviseTrial, timings: Sequence[TrialTiming], first: TrialTiming, hosts: Sequence[str]
+) -> AdviceRow:
+    stretches, timing = [stretch for timing in timings for stretch in timing.stretches_s], timings[0]
+    row = AdviceRow(
+        workers=trial.shares,
+        threads=timing.threads,
+        parts_s=dict(zip(STEP_PHASES, map(statistics.fmean, zip(*stretches, strict=True)), strict=True)),
+        error_s=statistics.stdev(sum(stretch) for stretch in stretches),
+        steps=sum(timing.steps for timing in timings),
+        batches=1.0 if timing.divided or trial.shares == 1 else trial.shares * min(timing.rows / first.rows, 1.0),
+        is_accelerated=trial.is_accelerated,
+        start_s=timing.start_s,
+        is_ranked=trial.is_ranked,
+        hosts=len(set(hosts)) if trial.is_on_hosts else 0,
+    )
+    if trial.shares == trial.workers:
+        return row
+    return predict_row(row, trial.workers, timing.payload_B, load_prediction_cluster(None)[0])
+
+
+def _iter_timing_notes(first: TrialTiming, rows: Sequence[AdviceRow], seconds: float) -> Iterator[str]:
+    if not first.joined and any(row.workers > 1 and not row.is_ranked for row in rows):
+        yield "For several workers, mh.join() and worker.prepare() were added."
+    if any(row.workers > 1 and row.is_ranked for row in rows):
+        yield "The script's own exchange of gradients counts as forward and backward."
+    if not all(row.measured for row in rows):
+        yield "Predicted: for a machine with a core for each worker, from their share of a batch as timed here."
+        yield from (note[0].upper() + note[1:] for note in load_prediction_cluster(None)[2])
+    if not first.loaders and not first.divided:
+        yield "The loop reads no DataLoader, so making its batches counts as forward and backward."
+    if any(row.batches != 1 for row in rows):
+        yield "More workers take more samples in a step, which changes the training; speed-up is of samples a second."
+    if first.evaluating > 0.05:
+        yield f"Left out: steps with an evaluation, which took {first.evaluating:.0%} of the time."
+    if rows[0].steps * rows[0].step_s < seconds / 4:
+        yield f"Only {rows[0].steps} steps were timed in the first row; a longer training gives more reliable times."
+    if first.device != "cpu":
+        yield "On a GPU, work counts in the part where the script first waits for it."
+
+
+def _iter_file_notes(trials: AdviseTrialRunner) -> Iterator[str]:
+    if names := sorted(path.removeprefix(os.getcwd() + os.sep) for path in trials.discarded):
+        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+        yield f"What the script wrote was discarded: {', '.join(names[:3])}{more}."
+    if trials.was_write_denied:
+        yield "The script failed after its steps with 'Permission denied': advise rejects writes it cannot discard."
+    yield "Not held back: what the script sends over the network."

@@ -1,0 +1,141 @@
+"""Runs the script once on some workers, until enough steps are timed."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
+from manyhands.scripts.user_loop.advise import trial_worker
+from manyhands.scripts.user_loop.advise.stopwatch import MIN_STEPS, TrialTiming
+from manyhands.scripts.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
+from manyhands.scripts.user_loop.dry_run.ranks import LaunchedDryRun, LaunchedRanks, RankJob
+from manyhands.training.plan import PlanEnvironment
+
+
+@dataclass(frozen=True)
+class AdviseTrial:
+    """The settings of one timed run of a script: ``workers`` processes, each given 1/``shares`` of every batch."""
+
+    workers: int = 1
+    shares: int = 1
+    threads: int = 0  # 0: as `manyhands run` decides
+    device: str = "auto"
+    loaders: tuple[str, ...] | None = None  # to divide, if advise joins and prepares for the script
+    is_accelerated: bool = False  # as under `manyhands accelerate`
+    is_ranked: bool = False  # as under torchrun
+    is_on_hosts: bool = False
+    counts_passes: bool = True  # the script may have no optimizer
+
+    def __str__(self) -> str:
+        if self.is_on_hosts:
+            return "the hosts"
+        if self.is_accelerated and self.workers == 1:
+            return f"accelerate on {self.threads} thread{'s' * (self.threads > 1)}"
+        return f"{self.shares} workers" if self.shares > 1 else "one thread" if self.threads else "one process"
+
+
+class AdviseTrialRunner:
+    """Starts dry runs of a script and times ``seconds`` of its steps in each; a run may take ``timeout_s`` longer."""
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        facts: PlanEnvironment,
+        *,
+        seconds: float,
+        timeout_s: float,
+        unprotected: bool = False,
+        ranks: LaunchedRanks | None = None,
+    ) -> None:
+        self._ranks = ranks
+        self._command = list(command)
+        self._facts = facts
+        self._seconds = seconds
+        self._timeout_s = timeout_s
+        self._unprotected = unprotected
+        #: The files that the script has meant to write.
+        self.discarded: set[str] = set()
+        #: Whether a write that the kernel rejected has ended a trial.
+        self.was_write_denied = False
+
+    def run(self, trial: AdviseTrial) -> TrialTiming:
+        """Run the script once and return its timing; raise `ManyhandsError` if it fails or makes too few steps."""
+        script = self._command[0]
+        latest: dict[str, Any] = {"steps": 0}
+
+        def on_report(rank: int, report: dict[str, Any]) -> bool:
+            latest.update(report if rank == 0 else {})
+            return "stopped" in latest or (trial.is_on_hosts and "timing" in latest)
+
+        options = {
+            name: x for name in ("threads", "device") if (x := getattr(trial, name)) != getattr(AdviseTrial, name)
+        }
+        loaders = None if trial.loaders is None else list(trial.loaders)
+        deadline_s = self._timeout_s + self._seconds
+        arguments = [self._seconds, options, trial.shares, loaders, trial.is_ranked, trial.counts_passes]
+        with self._open_dry_run(trial) as dry_run:
+            try:
+                if isinstance(dry_run, LaunchedDryRun):
+                    job = RankJob(
+                        command=self._command,
+                        function=f"{trial_worker.__name__}:work",
+                        arguments=arguments,
+                        interim=["steps"],
+                        is_accelerated=trial.is_accelerated,
+                    )
+                    dry_run.run_together(job, on_report)
+                else:
+                    dry_run.run(
+                        trial_worker.work,
+                        arguments,
+                        options={
+                            **options,
+                            "workers": trial.workers,
+                            "transport": "gloo" if trial.is_ranked else "auto",
+                        },
+                        on_report=on_report,
+                        deadline_s=deadline_s,
+                        shares_files=loaders is None,  # a script that does not join expects to be the only writer
+                        is_accelerated=trial.is_accelerated,
+                    )
+            except DeadlineExceeded:
+                if "timing" not in latest:
+                    steps = (
+                        _describe_too_few_steps(latest["steps"]) if latest["steps"] < MIN_STEPS else "no further steps."
+                    )
+                    raise BadInput(
+                        f"{script} was stopped after {deadline_s:g} s with {steps} If it needs longer, raise "
+                        f"--timeout.{dry_run.format_output(0)}"
+                    ) from None
+            except WorkerFailed as e:
+                if not (dry_run.is_denied_write(e) and "timing" in latest):
+                    raise dry_run.explain(e) from None
+                self.was_write_denied = True
+            if "timing" not in latest:
+                raise BadInput(
+                    f"{script} ended with {_describe_too_few_steps(latest['steps'])} Give it arguments that make it "
+                    "train longer." + dry_run.format_output(0)
+                )
+            self.discarded |= dry_run.list_written_files()
+        return TrialTiming(**latest["timing"])
+
+    @contextlib.contextmanager
+    def _open_dry_run(self, trial: AdviseTrial) -> Iterator[ScriptDryRun]:
+        if self._ranks is not None and trial.is_on_hosts:
+            folder = Path(tempfile.mkdtemp(dir=self._ranks.scratch))
+            yield LaunchedDryRun(self._command, self._ranks, folder=folder, unprotected=self._unprotected)
+            return
+        if self._ranks is not None:
+            self._ranks.extend_deadline()
+        with scratch_folder() as folder:
+            yield ScriptDryRun(self._command, self._facts, scratch=folder, folder=folder, unprotected=self._unprotected)
+
+
+def _describe_too_few_steps(steps: int) -> str:
+    count = f"only {steps} step{'s' * (steps > 1)}" if steps else "no step"
+    return f"{count}: advise needs {MIN_STEPS} training steps in the script's own process."

@@ -1,0 +1,220 @@
+"""Runs a strategy that averages parameters, such as `local` or `diloco`, on a script's `DistributedDataParallel`.
+
+A *pass* is a backward pass in which DDP would exchange gradients, so all ranks make equally many. It ends once the
+module's optimizers have had their turn, or else before its next call. It is a step if any rank has updated the module.
+"""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Sequence
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.futures import Future
+from torch.optim import Optimizer
+
+from manyhands._internal.grouping import group_by
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.transports.torch_distributed.rendezvous import dist
+from manyhands.errors import OutOfStep, PeerLost
+from manyhands.parallel.interfaces import Batch, Piece, Replica, StateSlice, Strategy
+from manyhands.parallel.replica.updates.cloned_update import OptimizerState
+from manyhands.parallel.replica.updates.slice_update import ParameterSpan
+from manyhands.parallel.strategies.common.independent import IndependentWorker, copy_all_
+from manyhands.parallel.strategies.common.step_sync import all_gather_weights
+from manyhands.scripts.user_loop.ddp.buckets import BucketExchange
+from manyhands.scripts.user_loop.ddp.groups import ScriptGroups
+from manyhands.scripts.user_loop.ddp.steps import StepTally
+from manyhands.scripts.user_loop.ddp.stops import StopWatcher
+
+
+class _CopiedReplica:
+    """A `Replica` that is a flat copy of a module's parameters. Its update is to read what the script has made of them.
+
+    The parameters themselves stay where they are, since DDP, optimizers and libraries hold on to their memory.
+    """
+
+    clip, watching, runs = None, False, 1
+
+    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+        self.pieces: list[Piece] = []
+        self.optimizers: weakref.WeakKeyDictionary[Optimizer, None] = weakref.WeakKeyDictionary()
+        self._spans: dict[Piece, list[ParameterSpan]] = {}
+        self._views: dict[Piece, list[Tensor]] = {}
+        for dtype, alike in group_by(parameters, lambda p: p.dtype).items():
+            bounds = list(itertools.pairwise([0, *itertools.accumulate(p.numel() for p in alike)]))
+            flat, shapes = torch.empty(bounds[-1][1], dtype=dtype, device="cpu"), [tuple(p.shape) for p in alike]
+            self.pieces.append(piece := Piece(flat, flat[:0], frozenset({"data"}), spans=bounds, shapes=shapes))
+            self._spans[piece] = [ParameterSpan(f"{dtype}{i}", p, *bounds[i]) for i, p in enumerate(alike)]
+            self._views[piece] = [flat[lo:hi].view(shape) for (lo, hi), shape in zip(bounds, shapes, strict=True)]
+        self.read()
+
+    def gradients(self, batch: Batch) -> tuple[Tensor, float]:
+        return torch.zeros((), device="cpu"), 1.0  # DDP gives all ranks the same weight
+
+    def apply(self, piece: Piece, lo: int, hi: int) -> None:
+        copy_all_(self._views[piece], [span.parameter.detach() for span in self._spans[piece]])
+
+    def read(self) -> None:
+        for piece in self.pieces:
+            self.apply(piece, 0, len(piece.flat))
+
+    def has_changed(self) -> bool:
+        """Return whether the parameters differ from this copy. An update through ``.data`` leaves no other trace."""
+        pairs = (pair for piece, spans in self._spans.items() for pair in zip(spans, self._views[piece], strict=True))
+        return not all(torch.equal(span.parameter.detach(), view) for span, view in pairs)
+
+    def write_back(self) -> None:
+        for piece, spans in self._spans.items():
+            copy_all_([span.parameter for span in spans], self._views[piece])
+
+    def coded(self, *_: object) -> None:
+        return
+
+    def optimizer_state(self) -> list[StateSlice]:
+        return [part for state in self._list_states() for part in state.state()]
+
+    def load_optimizer_state(self, state: Sequence[StateSlice]) -> None:
+        for own in self._list_states():
+            own.load(state)
+
+    def _list_states(self) -> list[OptimizerState]:
+        return [
+            OptimizerState(optimizer, piece, own)
+            for optimizer in self.optimizers
+            for piece, spans in self._spans.items()
+            if (own := [span for span in spans if span.parameter in optimizer.state])
+        ]
+
+
+class ParameterRounds(BucketExchange):
+    """The hook of one module. It leaves each rank its own gradients."""
+
+    def __init__(self, parallel: Any, groups: ScriptGroups, strategy: Strategy, watcher: StopWatcher) -> None:
+        super().__init__(parallel, groups, None)
+        self._first_steps = getattr(strategy, "switch", 0)  # which average gradients
+        self._warmup_steps, later = strategy.split_warmup()
+        self._strategy = later if self._first_steps else strategy
+        self._watcher = watcher
+        self._number = watcher.modules = watcher.modules + 1
+        group = parallel.process_group
+        self._tally = StepTally(groups.open_new_store(group), dist.get_rank(), dist.get_process_group_ranks(group))
+        self._reduced: set[int] = set()
+        self._awaited: set[int] = set()  # the parameters of the last pass that no optimizer has handled yet
+        self._unowned: set[int] = set()  # those of an earlier pass that none has handled at all
+        self._is_open = self._has_update = self._follows_optimizer = False
+        self._steps = self._averaged_at = 0
+        self._replica: _CopiedReplica | None = None
+        self._worker: IndependentWorker | None = None
+
+    def allow_buffers(self) -> bool:
+        """Return whether DDP may send rank 0's buffers now, which it may not while the ranks train by themselves."""
+        if self._steps >= self._first_steps and (self._is_open or self._tally.updates or self._count_round_steps()):
+            return False
+        self._watcher.advance(self._steps)
+        return True
+
+    def __call__(self, state: object, bucket: Any) -> Future[Tensor]:
+        if self._replica is None:
+            self._reduced.update(map(id, bucket.parameters()))
+        if bucket.is_last():
+            self._open_pass()
+        if self._steps < self._first_steps:
+            with self._watcher.exchange():
+                return super().__call__(state, bucket)
+        result: Future[Tensor] = Future()
+        result.set_result(bucket.buffer())
+        return result
+
+    def _open_pass(self) -> None:
+        parallel: Any = self._parallel()
+        if self._replica is None:
+            self._replica = _CopiedReplica([p for p in parallel.parameters() if id(p) in self._reduced])
+        elif not self._is_open:
+            self._replica.read()
+        self._is_open, self._awaited = True, set(self._reduced)
+        self._watcher.advance(self._steps + 1)
+        if not self._follows_optimizer:  # the last update by hand is never seen
+            self._groups.own_steps = self._steps + 1 - self._averaged_at
+
+    def note_optimizer(self, optimizer: Optimizer, *, has_updated: bool) -> None:
+        """Note an optimizer's step, or a scaler's skip of it. The last of the module's optimizers ends the pass."""
+        handled = {id(p) for group in optimizer.param_groups for p in group["params"]}
+        if self._replica is not None and not handled.isdisjoint(self._awaited):
+            self._replica.optimizers[optimizer] = None
+            is_first = self._awaited == self._reduced  # even if the pass has ended: the next one then counts
+            self._has_update |= has_updated and (self._is_open or is_first)
+            self._follows_optimizer = True
+            self._awaited -= handled
+            if self._awaited <= self._unowned:
+                self.end_pass()
+
+    def end_pass(self) -> None:
+        """Let the strategy take a step, if the open backward pass has led to one. Collective."""
+        parallel = self._parallel()
+        if not self._is_open or self._replica is None or parallel is None:
+            return
+        if self._awaited != self._reduced:
+            self._unowned = self._awaited
+        elif not self._has_update and self._replica.has_changed():
+            # One change between the steps of an optimizer is a perturbation, or the loading of weights.
+            self._has_update, self._follows_optimizer = not self._follows_optimizer, False
+        has_update = self._has_update
+        self._tally.updates.append(has_update)
+        self._is_open = self._has_update = False
+        if len(self._tally.updates) >= self._count_steps_to_exchange():
+            with self._watcher.exchange():
+                steps = self._tally.agree(self._groups.get_timeout_s(parallel.process_group))
+                while self._steps < steps:
+                    self._take_step(parallel, self._replica)
+        elif has_update:
+            self._take_step(parallel, self._replica)
+        self._groups.own_steps = self._steps - self._averaged_at
+
+    def _count_round_steps(self) -> int:
+        """Return the steps of the present round on which the ranks have agreed."""
+        return max(self._tally.steps - self._warmup_steps, 0) % (self._strategy.exchange.every or 1)
+
+    def _count_steps_to_exchange(self) -> int:
+        """Return how many steps after the last agreement the strategy may first communicate."""
+        exchange = self._strategy.exchange
+        if self._tally.steps <= self._warmup_steps or exchange.is_streamed:  # its first step connects the ranks
+            return 1
+        return (exchange.every or 1) - self._count_round_steps()
+
+    def _take_step(self, parallel: Any, replica: _CopiedReplica) -> None:
+        self._steps += 1
+        if self._steps <= self._first_steps:
+            self._averaged_at = self._steps
+            return
+        with torch.no_grad(), self._groups.communicate(parallel.process_group, self._steps) as comm:
+            self._worker = self._worker or cast(IndependentWorker, self._strategy.start(cast(Replica, replica), comm))
+            exchange = self._strategy.exchange
+            ends_round = self._steps == self._tally.steps and not self._count_round_steps()
+            if ends_round and self._watcher.modules > 1 and not exchange.is_streamed:
+                self._check_same_module(comm)
+            self._worker.step(Batch(None, None, 1))
+            if lost := set(range(comm.size)).difference(self._worker.ranks):  # the strategy would go on without it
+                raise PeerLost(comm.rank, min(lost), self._steps, "the averaging of parameters")
+            if self._worker.is_synchronized or exchange.is_streamed:
+                replica.write_back()
+            if self._worker.is_synchronized or (exchange.is_streamed and ends_round):
+                self._groups.exchanges += 1
+                self._averaged_at = self._steps
+            self._worker.begin_step()  # before the script's next update, which this object only sees afterwards
+        self._groups.clock.end_step(self, comm, exchange.every or 1)
+
+    def _end_step(self, comm: Communicator) -> None:
+        """Leave out the first steps, which average gradients."""
+
+    def _check_same_module(self, comm: Communicator) -> None:
+        numbers = all_gather_weights(comm, self._number)
+        if len(set(numbers)) > 1:
+            raise OutOfStep(
+                f"After step {self._steps}, rank {comm.rank} would average one of its models with another model of "
+                "another rank. With --strategy, all ranks have to update their models in the same order. Decide on "
+                "skipping an update together, with dist.all_reduce."
+            )

@@ -1,0 +1,94 @@
+"""What the ranks of torch's launcher leave in the command's folder, so that it can name one cause of a failure.
+
+A rank loads this before its script, so it imports the rest only when it has failed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import os
+import signal
+import sys
+import threading
+import zlib
+from collections.abc import Mapping
+from pathlib import Path
+from types import TracebackType
+from typing import Any, NoReturn
+
+from manyhands._internal.host.system import leave_terminal
+from manyhands.engine.autostart.script_end import has_ended_script
+from manyhands.errors import BadInput
+from manyhands.launch.hosts.remote.process_tree import set_killed_with_parent
+
+
+def attach(folder: str) -> None:
+    """Make this rank known to its launcher, end with that, and leave an uncaught error to it."""
+    rank, pid, plain_show = int(os.environ["RANK"]), os.getpid(), sys.excepthook
+
+    def show(kind: type[BaseException], error: BaseException, entry: TracebackType | None) -> None:
+        is_last = os.getpid() == pid and has_ended_script(entry)
+        is_told = is_last and (isinstance(error, KeyboardInterrupt) or note_failure(folder, rank, error))
+        if not is_told or sum(not x.daemon for x in threading.enumerate()) > 1:  # Python may wait long for a thread
+            plain_show(kind, error, entry)
+
+    set_killed_with_parent(True)
+    leave_terminal()
+    if isinstance(sys.stdout, io.TextIOWrapper):  # torch starts Python unbuffered, which mixes the words of ranks
+        sys.stdout.reconfigure(line_buffering=True, write_through=False)
+    Path(folder, f"{pid}.pid").touch()
+    sys.excepthook = show
+
+
+def note_failure(folder: str, rank: int, error: BaseException) -> bool:
+    """Leave an error for the launcher; return whether that is possible."""
+    with contextlib.suppress(OSError, ImportError, RuntimeError):
+        from manyhands.launch.failure_reports import describe_failure
+
+        with Path(folder, "failures").open("ab", 0) as file:  # in the order in which they happen
+            file.write(json.dumps(vars(describe_failure(rank, None, error)), default=str).encode() + b"\n")
+        return True
+    return False
+
+
+def claim_rank(folder: str, owner: int, place: str) -> None:
+    """Raise `BadInput` if the children of two ranks take the same ``place`` in a process group."""
+    path = Path(folder, f"{zlib.crc32(place.encode())}.claim")
+    with contextlib.suppress(FileExistsError):
+        path.symlink_to(str(owner))
+    if str(path.readlink()) != str(owner):
+        error = BadInput(
+            "The script starts its own ranks, so several workers would each start all of them. Start it once, with: "
+            "manyhands accelerate SCRIPT"
+        )
+        note_failure(folder, owner, error)
+        raise error
+
+
+def list_pids(folder: Path) -> list[int]:
+    """Return the ranks' processes, each of which leads a process group."""
+    return [int(path.stem) for path in folder.glob("*.pid")]
+
+
+def read_failures(folder: Path) -> list[dict[str, Any]]:
+    """Return the fields of each `FailureReport`, the earliest first."""
+    failures = []
+    with contextlib.suppress(OSError, ValueError):
+        for line in (folder / "failures").read_bytes().splitlines():
+            failures.append(json.loads(line))
+    return failures
+
+
+def raise_cause(folder: Path, exit_codes: Mapping[int, int]) -> NoReturn:
+    """Raise the error of the rank that has failed first. One that has died without an error precedes its peers."""
+    from manyhands.launch import failure_reports
+
+    failures = [failure_reports.FailureReport(**fields) for fields in read_failures(folder)]
+    silent = {rank: code for rank, code in exit_codes.items() if all(rank != failure.rank for failure in failures)}
+    rank = min(silent, key=lambda rank: silent[rank] == -signal.SIGTERM, default=None)  # how the launcher ends the rest
+    is_consequence = all(x.peer_lost or x.reason.startswith(("RuntimeError", "Dist")) for x in failures)
+    if rank is None or (failures and (silent[rank] == -signal.SIGTERM or not is_consequence)):
+        failure_reports.raise_cause(failures)
+    raise failure_reports.make_exit_error(rank, silent[rank]) from None

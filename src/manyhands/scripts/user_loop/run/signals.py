@@ -1,0 +1,137 @@
+"""Signals under `manyhands run`: each worker's script gets them once, and may save before it ends.
+
+Every worker leads a process group. So the terminal's signals reach only the launcher, which passes them on, and the
+launcher can end the processes that a failed script has started. On Windows the console sends Ctrl-C to all of them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import FrameType
+from typing import Any
+
+from greenlet import getcurrent
+
+from manyhands._internal.host import system
+from manyhands.launch.groups.base import WorkerGroup
+
+#: How long scripts may take to end after a signal, as under torchrun; a second signal ends them at once.
+GRACE_PERIOD_S = 30.0
+#: Signals within this time count as one: ``timeout`` and ``uv run`` send theirs twice.
+DEBOUNCE_S = 0.2
+#: The modules through which a script enters calls that communicate.
+_COLLECTIVE_MODULES = {
+    f"manyhands.scripts.user_loop.{name}"
+    for name in (
+        "worker",
+        "prepare",
+        "coordination.coordinator",
+        "step.optimizer_step",
+        "step.partitioned_model",
+        "step.torch_hooks",
+    )
+}
+#: Set once Ctrl-C has reached this worker, and so all. It was raised between two calls, where the state can be saved.
+interrupted = threading.Event()
+
+
+@contextlib.contextmanager
+def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool]) -> Iterator[None]:
+    """Forward the launcher's signals to the workers. After Ctrl-C or SIGTERM, always raise `KeyboardInterrupt`."""
+    pids = group.pids[:workers]
+    first_at: float | None = None
+
+    def interrupt(number: int, _: object) -> None:
+        nonlocal first_at
+        if first_at is None and started():
+            first_at = time.monotonic()
+            group.end_within(GRACE_PERIOD_S)
+            pass_on(pids, number)
+        elif first_at is None or (time.monotonic() - first_at > DEBOUNCE_S and signal.Signals(number).name != "SIGHUP"):
+            raise KeyboardInterrupt
+
+    handlers = dict.fromkeys(("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT"), interrupt)
+    with handle_signals(
+        {
+            **handlers,
+            **dict.fromkeys(("SIGUSR1", "SIGUSR2"), lambda number, _: pass_on(pids, number)),
+            "SIGTSTP": lambda *_: suspend(pids),
+        }
+    ):
+        try:
+            yield
+        except BaseException:
+            _send(pids, "SIGKILL")
+            if first_at is None:
+                raise
+    if first_at is not None:
+        raise KeyboardInterrupt
+
+
+def handle_signals(handlers: Mapping[str, Callable[[int, Any], None]]) -> contextlib.ExitStack:
+    """Handle those of the named signals that this system has and that are not ignored, until the result is closed."""
+    restoring = contextlib.ExitStack()
+    for name, handler in handlers.items() if threading.current_thread() is threading.main_thread() else ():
+        if (number := getattr(signal, name, None)) and signal.getsignal(number) is not signal.SIG_IGN:
+            restoring.callback(signal.signal, number, signal.signal(number, handler))
+    return restoring
+
+
+def pass_on(pids: Sequence[int], number: int) -> None:
+    """Send the workers a signal that the launcher has got."""
+    _send(pids, signal.Signals(number).name)
+
+
+def suspend(pids: Sequence[int]) -> None:
+    """Stop the workers and this process, as Ctrl-Z does, and let them continue together."""
+    _send(pids, "SIGSTOP")  # a script may handle SIGTSTP, and the kernel drops it for a group in another session
+    os.kill(os.getpid(), signal.SIGSTOP)
+    _send(pids, "SIGCONT")
+
+
+def _send(pids: Sequence[int], name: str) -> None:
+    for pid in pids:
+        if name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"):  # the script may need its loader's processes to save
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.Signals[name])
+        else:
+            system.signal_group(pid, name)
+
+
+def install_worker_handlers() -> None:
+    """Set up a worker's signals, so that Ctrl-C raises `KeyboardInterrupt` in its script."""
+    signal.signal(signal.SIGINT, _interrupt)
+    system.lead_process_group()
+
+
+def find_collective_caller(frame: FrameType | None) -> FrameType | None:
+    """Return the frame that made the outermost collective call in which ``frame`` runs, or None if there is none."""
+    caller, parent = None, getcurrent().parent
+    while frame is not None:
+        if frame.f_globals.get("__name__") in _COLLECTIVE_MODULES:
+            caller = frame.f_back
+        frame = frame.f_back
+        if frame is None and parent is not None:  # a strategy's step has a stack of its own
+            frame, parent = parent.gr_frame, parent.parent
+    return caller
+
+
+def _interrupt(_: int, frame: FrameType | None) -> None:
+    """Raise `KeyboardInterrupt`, deferred until any running collective call ends: the script may catch it and call
+    ``worker.save``.
+    """
+
+    def interrupt(*_: Any) -> None:
+        raise KeyboardInterrupt  # which also ends the tracing
+
+    interrupted.set()
+    if (caller := find_collective_caller(frame)) is None:
+        raise KeyboardInterrupt
+    caller.f_trace = interrupt
+    sys.settrace(lambda *_: None)

@@ -1,0 +1,100 @@
+"""What a command reads from a script before it starts that: whether it is valid, and which launcher it needs."""
+
+from __future__ import annotations
+
+import ast
+import codecs
+import functools
+import re
+import traceback
+import warnings
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+
+from manyhands._internal.host.placement import is_binding_requested
+from manyhands._internal.local_imports import (
+    MAX_MODULES,
+    find_modules,
+    follow_imports,
+    list_own_packages,
+    list_own_roots,
+)
+from manyhands.errors import BadInput
+from manyhands.scripts.user_loop.run.syntax import OwnNames, get_identifier, parse_file
+
+_DIVIDES_CPUS = re.compile(r"sched_setaffinity|cpu_affinity|taskset|numactl")
+_STARTS_GROUP = {"init_process_group", "init_device_mesh"}
+_DISTRIBUTING_LIBRARIES = {"accelerate", "lightning", "pytorch_lightning", "transformers"}
+_JOINS = re.compile(r"manyhands\.(join|train|integrations|(?:scripts\.)?\w+_loop)\b")
+
+
+def check_script(script: Path) -> None:
+    """Raise `BadInput` unless the path is a readable Python script with valid syntax."""
+    if not script.is_file():
+        raise BadInput(f"There is no script {script}. Name a Python file; options of manyhands stand before it.")
+    if script.suffix == ".ipynb":
+        raise BadInput(f"{script} is a notebook, but workers run a script. Make one: jupyter nbconvert --to script")
+    try:
+        if script.read_bytes().startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            raise BadInput(f"The script {script} is saved as UTF-16, which Python does not read. Save it as UTF-8.")
+        with warnings.catch_warnings(action="ignore"):  # they come again when it runs
+            SourceFileLoader("__main__", str(script)).source_to_code(script.read_bytes(), script)
+    except OSError as e:
+        raise BadInput(f"The script {script} cannot be read: {e.strerror}.") from None
+    except (SyntaxError, ValueError) as e:
+        where = "".join(traceback.format_exception_only(e)).rstrip()
+        raise BadInput(f"The script {script} is not valid Python:\n{where}") from None
+
+
+class ScriptSource:
+    """The code of a script or a module, with the user's modules that it imports."""
+
+    def __init__(self, name: str | Path, *, is_module: bool = False) -> None:
+        self.name = name
+        found = find_modules([*str(name).split("."), "__main__"], list_own_roots()) if is_module else [Path(name)]
+        #: The files that run first; none for an installed module.
+        self.mains = [path.resolve() for path in found if path.is_file()]
+        files = list(self.mains)
+        names = set(follow_imports(files, [*(x.parent for x in files), *list_own_roots()], MAX_MODULES))
+        self._names = names | ({str(name).partition(".")[0]} if is_module else set())
+        self._nodes = [node for file in files for node in ast.walk(parse_file(file))]
+
+    @functools.cached_property
+    def is_for_torchrun(self) -> bool:
+        """Whether it has no use for `mh.join`. Libraries start DDP as soon as they find torchrun's variables.
+
+        A wrong answer is noticed when the script joins, starts a process group, or trains without either.
+        """
+        if self._names.isdisjoint(list_own_packages()):
+            return True
+        if not self.starts_group:
+            return False
+        own = OwnNames(self._nodes)
+        return not any(map(_JOINS.match, (*own.imported, *map(own.resolve, self._nodes))))
+
+    @property
+    def starts_group(self) -> bool:
+        """Whether it names a function that starts a process group."""
+        return not _STARTS_GROUP.isdisjoint(map(get_identifier, self._nodes))
+
+    @property
+    def may_distribute(self) -> bool:
+        """Whether it may divide its work when it finds torchrun's variables."""
+        return self.is_for_torchrun and (self.starts_group or not self._names.isdisjoint(_DISTRIBUTING_LIBRARIES))
+
+    @property
+    def places_itself(self) -> bool:
+        """Whether it may divide the CPUs among its ranks, for which each has to see all of them."""
+        docstrings = {
+            node.value for node in self._nodes if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+        }
+        return any(_divides_cpus(node) for node in self._nodes if node not in docstrings) and not is_binding_requested()
+
+
+def _divides_cpus(node: ast.AST) -> bool:
+    match node:
+        case ast.Call(func=ast.Name(id="len"), args=[ast.Call(func=function)]):
+            return get_identifier(function) == "sched_getaffinity"
+        case ast.Constant(value=str(text)):  # such as a shell's command
+            return bool(_DIVIDES_CPUS.search(text))
+    return bool(_DIVIDES_CPUS.search(get_identifier(node)))

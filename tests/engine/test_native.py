@@ -1,0 +1,506 @@
+"""The native engine as a worker uses it: gradients are torch's up to rounding, by a chain or by the recorded step."""
+
+import logging
+from functools import partial
+
+import pytest
+import torch
+from torch import fx, nn
+from torch.nn import functional as F
+from torch.nn.utils import parametrizations
+
+import manyhands as mh
+from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.engine import native as native_engine
+from manyhands.engine.chain.lowering import lower_model
+from manyhands.engine.chain.speedup import estimate_chain_gain
+from manyhands.engine.native import NativeEngine, NativeStep, stop_native_engine
+from manyhands.engine.operators.bindings import library
+from manyhands.parallel.interfaces import Batch
+from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.tasks.models import factory, losses
+from manyhands.tasks.models.losses import CrossEntropy, SquaredError
+from tests.engine.test_lowering import Mnist
+from tests.torch_versions import needs_torchscript
+
+pytestmark = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
+
+INPUTS, CLASSES = 12, 5
+LOSS = CrossEntropy()
+
+
+def batch(samples=9, shape=(INPUTS,), seed=0, classes=CLASSES):
+    generator = torch.Generator().manual_seed(seed)
+    target = torch.randint(0, classes, (samples,), generator=generator)
+    return Batch(torch.randn(samples, *shape, generator=generator), target, samples)
+
+
+BATCHES = [batch(seed=seed) for seed in range(3)] + [batch(4, seed=3)]
+
+
+class Run:
+    """Some steps of SGD by an engine: its losses, gradients and draws, and what the model became."""
+
+    def __init__(self, make, engine, batches=BATCHES, loss=LOSS, *, lr=0.1, between=None, **options):
+        torch.manual_seed(3)
+        self.model = make().train()
+        optimizer = torch.optim.SGD([p for p in self.model.parameters() if p.requires_grad], lr=lr)
+        self.replica = DataReplica(
+            self.model, optimizer, losses.build(loss), SingleCommunicator(), common=False, engine=engine, **options
+        )
+        torch.manual_seed(4)
+        self.losses, self.gradients, self.agreed = [], [], []
+        for one in batches:
+            loss, _ = self.replica.gradients(one)
+            self.losses.append(float(loss))
+            self.gradients.append(torch.cat([p.grad for p in self.replica.pieces]))
+            self.agreed.append(self.replica._engine is not None and self.replica._engine.is_verified)
+            for piece in self.replica.pieces:
+                self.replica.apply(piece, 0, piece.flat.numel())
+            if between is not None:
+                between(self.model)
+        self.generator = torch.get_rng_state()
+        self.recorded = 0 if self.replica._follower is None else self.replica._follower.statistics.native_steps
+        stop_native_engine(self.model)
+
+
+def compare_with_eager(make, **options):
+    """The same steps by torch and by the native engine, which computes them all; near-ties are improbable."""
+    eager, native = Run(make, "eager", **options), Run(make, "native", **options)
+    assert all(native.agreed)
+    assert native.losses == pytest.approx(eager.losses, rel=1e-5)
+    for mine, theirs in zip(native.gradients, eager.gradients, strict=True):
+        assert float((mine - theirs).norm()) <= 1e-4 * float(theirs.norm())
+    assert torch.equal(native.generator, eager.generator)
+    return eager, native
+
+
+def mlp(*between):
+    return nn.Sequential(nn.Linear(INPUTS, 32), *between, nn.Tanh(), nn.Linear(32, CLASSES))
+
+
+def convolutions(layout):
+    return nn.Sequential(
+        *(nn.Conv2d(4, 8, 3, padding=1), nn.Dropout(0.3), nn.Tanh(), nn.AvgPool2d(2), nn.Dropout(0.5)),
+        *(nn.Flatten(), nn.Linear(32, CLASSES)),
+    ).to(memory_format=layout)
+
+
+# -- what it computes --------------------------------------------------------------------------------------------------
+
+
+def named(loss):
+    """The same in every process, which a function's address is not."""
+    return getattr(loss, "__name__", repr(loss))
+
+
+@pytest.mark.parametrize("micro_batches", [1, 3, 50])
+def test_steps_match_torch_up_to_rounding(micro_batches):
+    compare_with_eager(mlp, micro_batches=micro_batches)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        *(CrossEntropy(), SquaredError(), SquaredError(l2=0.1), F.cross_entropy, nn.CrossEntropyLoss()),
+        nn.CrossEntropyLoss(reduction="sum"),
+    ],
+    ids=named,
+)
+@pytest.mark.parametrize("micro_batches", [1, 3])
+def test_classification_losses_match_torch(loss, micro_batches):
+    compare_with_eager(mlp, loss=loss, micro_batches=micro_batches, lr=0.01)
+
+
+@pytest.mark.parametrize("loss", [SquaredError(), F.mse_loss, nn.MSELoss(), nn.MSELoss(reduction="sum")], ids=named)
+def test_regression_losses_match_torch(loss):
+    numbers = [Batch(one.inputs, one.inputs[:, :CLASSES].sin(), one.count) for one in BATCHES]
+    compare_with_eager(mlp, loss=loss, batches=numbers, lr=0.01)
+
+
+@pytest.mark.parametrize("layout", [torch.channels_last, torch.contiguous_format])
+@pytest.mark.parametrize("micro_batches", [1, 2])
+def test_dropout_draws_what_torch_would(layout, micro_batches):
+    batches = [batch(samples, (4, 4, 4), seed) for seed, samples in enumerate((9, 9, 1, 5))]
+    compare_with_eager(partial(convolutions, layout), batches=batches, micro_batches=micro_batches)
+
+
+def test_dropout_draws_the_same_where_torch_takes_over():
+    """A label outside the classes is found after the numbers were drawn."""
+    ignored = batch(seed=5)
+    ignored.target[8] = -100
+    batches = [*BATCHES[:2], ignored, *BATCHES[2:]]
+    compare_with_eager(partial(mlp, nn.Dropout(0.4)), batches=batches, loss=nn.CrossEntropyLoss())
+    compare_with_eager(partial(mlp, nn.Dropout(0.4)), batches=batches, loss=nn.CrossEntropyLoss(), micro_batches=2)
+
+
+@pytest.mark.parametrize("micro_batches", [1, 2])
+def test_buffers_follow_the_batches_as_torchs_do(micro_batches):
+    eager, native = compare_with_eager(lambda: mlp(nn.BatchNorm1d(32)), micro_batches=micro_batches)
+    for mine, theirs in zip(native.model.buffers(), eager.model.buffers(), strict=True):
+        assert torch.allclose(mine, theirs, rtol=1e-4, atol=1e-6)
+
+
+def test_pytorch_mnist_example_matches_torch(monkeypatch):
+    monkeypatch.setattr(native_engine, "estimate_chain_gain", lambda *_: 2.0)  # its large layer would be recorded
+    batches = [batch(samples, (1, 28, 28), seed, classes=10) for seed, samples in enumerate((3, 3, 2))]
+    compare_with_eager(lambda: fx.symbolic_trace(Mnist()), loss=F.nll_loss, batches=batches)
+
+
+@pytest.mark.parametrize("name", ["cnn", "perceptron(hidden=20)", "logistic"])
+def test_builtin_networks_match_torch(name):
+    batches = [batch(samples, (1, 28, 28), seed, classes=10) for seed, samples in enumerate((17, 17, 4))]
+    compare_with_eager(lambda: factory.build(name, inputs=(1, 28, 28), classes=10), batches=batches)
+
+
+def test_evaluations_in_between_see_the_same_model():
+    def evaluate(model):
+        model.eval()
+        with torch.no_grad():
+            seen.append(model(BATCHES[0].inputs))
+        model.train()
+
+    seen = []
+    compare_with_eager(mlp, between=evaluate)
+    for eager, native in zip(seen[:4], seen[4:], strict=True):
+        assert torch.allclose(eager, native, atol=1e-5)
+
+
+def test_frozen_shared_and_unused_parameters_match_torch():
+    def make():
+        again, last = nn.Linear(20, 20), nn.Linear(20, CLASSES)
+        last.weight.requires_grad_(False)
+        model = nn.Sequential(nn.Linear(INPUTS, 20), nn.Tanh(), again, nn.Tanh(), again, nn.Tanh(), last)
+        model.spare = nn.Parameter(torch.randn(3))
+        return model
+
+    eager, native = compare_with_eager(make)
+    assert torch.equal(native.model[-1].weight, eager.model[-1].weight)
+    assert torch.equal(native.model.spare, eager.model.spare)
+    compare_with_eager(make, micro_batches=2)
+
+
+def test_batch_of_another_kind_falls_back_to_torch():
+    double = Batch(BATCHES[0].inputs, F.one_hot(BATCHES[0].target, CLASSES).float(), 9)
+    run, expected = (Run(mlp, engine, [BATCHES[0], double, BATCHES[1]]) for engine in ("native", "eager"))
+    assert all(run.agreed)
+    assert run.losses == pytest.approx(expected.losses, rel=1e-5)
+
+
+# -- what is no chain --------------------------------------------------------------------------------------------------
+
+
+class Around(nn.Module):
+    """A network whose forward is ``rule``."""
+
+    def __init__(self, rule):
+        super().__init__()
+        self.body, self.last, self.rule = nn.Linear(INPUTS, INPUTS), nn.Linear(INPUTS, CLASSES), rule
+
+    def forward(self, x):
+        return self.last(self.rule(self, x))
+
+
+def branching(module, x):
+    return module.body(x) if x.sum() > 0 else x
+
+
+def by_mode(module, x):
+    return torch.tanh(module.body(x) if module.training else x)
+
+
+def remembering(module, x):
+    module.seen = module.body(x)
+    return module.seen
+
+
+def half_without_gradients(module, x):
+    torch.set_grad_enabled(False)
+    x = module.body(x)
+    torch.set_grad_enabled(True)
+    return x
+
+
+def hooked(register):
+    model = mlp()
+    register(model)
+    return model
+
+
+def gathering(m, x):
+    return mh.gather(m.body(x))
+
+
+OWN_FORWARD = "Around has its own forward, which must run in every step"
+REFUSED = {
+    "branch": (partial(Around, branching), OWN_FORWARD),
+    "mode": (partial(Around, by_mode), OWN_FORWARD),
+    "memory": (partial(Around, remembering), OWN_FORWARD),
+    "no gradients": (partial(Around, half_without_gradients), OWN_FORWARD),
+    "residual": (partial(Around, lambda m, x: x + m.body(x)), OWN_FORWARD),
+    "samples mixed": (partial(Around, lambda m, x: m.body(x) - x.mean(0)), OWN_FORWARD),
+    "norm": (lambda: mlp(nn.LayerNorm(32)), "layer_norm is not among the native layers"),
+    "all batches": (lambda: mlp(nn.BatchNorm1d(32, momentum=None)), "BatchNorm1d averages over all batches"),
+    "all workers": (lambda: mlp(nn.SyncBatchNorm(32)), "SyncBatchNorm looks at all workers' samples"),
+    "all workers' rows": (partial(Around, gathering), OWN_FORWARD),
+    "weight norm": (
+        lambda: nn.Sequential(parametrizations.weight_norm(nn.Linear(INPUTS, CLASSES))),
+        "ParametrizedLinear has its own weight",
+    ),
+    "module hook": (
+        partial(hooked, lambda m: m[0].register_forward_hook(lambda *_: None)),
+        "Linear has hooks",
+    ),
+    "gradient hook": (
+        partial(hooked, lambda m: m[2].register_full_backward_hook(lambda *_: None)),
+        "Linear has hooks",
+    ),
+    "parameter hook": (partial(hooked, lambda m: m[0].weight.register_hook(lambda g: 2 * g)), "0.weight has hooks"),
+}
+
+
+#: A backward hook wraps its module in custom autograd functions.
+CUSTOM_FUNCTION = REFUSED["gradient hook"][0]
+
+
+def assert_no_chain(make, reason, caplog, *, recorded=True, **options):
+    """Assert torch's results up to rounding, and one note with the ``reason`` unless that is None."""
+    eager = Run(make, "eager", **options)
+    caplog.clear()
+    with caplog.at_level(logging.DEBUG, "manyhands.parallel.replica.verified_step"):
+        native = Run(make, "native", **options)
+    assert not any(native.agreed)
+    assert bool(native.recorded) == recorded
+    assert native.losses == pytest.approx(eager.losses, rel=1e-5)
+    for mine, theirs in zip(native.gradients, eager.gradients, strict=True):
+        assert float((mine - theirs).norm()) <= 1e-4 * float(theirs.norm())
+    assert torch.equal(native.generator, eager.generator)
+    torch.testing.assert_close(native.model.state_dict(), eager.model.state_dict(), rtol=1e-4, atol=1e-6)
+    notes = [r.getMessage() for r in caplog.records if r.name == "manyhands.parallel.replica.verified_step"]
+    assert [reason in note for note in notes] == [True] * (reason is not None)
+    return eager, native
+
+
+@pytest.mark.parametrize(("make", "reason"), REFUSED.values(), ids=REFUSED)
+def test_non_chain_model_is_recorded_and_the_reason_logged_once(make, reason, caplog):
+    assert_no_chain(make, reason, caplog, recorded=make not in (CUSTOM_FUNCTION, REFUSED["parameter hook"][0]))
+
+
+def test_a_model_in_float64_stays_with_torch(caplog):
+    wide = [Batch(one.inputs.double(), one.target, one.count) for one in BATCHES]
+    assert_no_chain(lambda: mlp().double(), "not one float32 tensor", caplog, batches=wide, recorded=False)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        *(nn.CrossEntropyLoss(weight=torch.ones(CLASSES)), nn.CrossEntropyLoss(label_smoothing=0.1)),
+        *(nn.CrossEntropyLoss(ignore_index=2), CrossEntropy(label_smoothing=0.1), CrossEntropy(ignore_index=0)),
+        *(lambda outputs, target: F.cross_entropy(outputs, target), nn.MultiMarginLoss()),
+    ],
+    ids=named,
+)
+def test_a_loss_with_options_is_recorded(loss, caplog):
+    assert_no_chain(mlp, "has no native version", caplog, loss=loss)
+
+
+def test_batches_that_a_chain_cannot_compute_are_recorded(caplog):
+    probabilities = [Batch(b.inputs, F.one_hot(b.target, CLASSES).float(), b.count) for b in BATCHES]
+    assert_no_chain(mlp, None, caplog, batches=probabilities)
+
+
+def test_ignored_label_falls_back_to_torch_for_one_batch():
+    ignored = batch(seed=5)
+    ignored.target[2] = -100
+    compare_with_eager(mlp, batches=[*BATCHES, ignored, *BATCHES], loss=nn.CrossEntropyLoss())
+
+
+def test_a_convolution_that_is_too_large_is_recorded(caplog):
+    def make():
+        return nn.Sequential(nn.Conv2d(400, 2, 21, padding=10), nn.Flatten(), nn.Linear(8, CLASSES))
+
+    batches = [batch(2, (400, 2, 2), seed) for seed in range(2)]
+    assert_no_chain(make, "larger than the native kernels take", caplog, batches=batches)
+
+
+@pytest.mark.parametrize("between", [(), (nn.Softmax(1),)], ids=["chain", "recorded"])
+def test_single_sample_is_not_batch_normalized(between):
+    """As by torch: there is nothing to compare it with."""
+    with pytest.raises(ValueError, match="more than 1 value per channel"):
+        Run(lambda: mlp(nn.BatchNorm1d(32), *between), "native", [BATCHES[0], batch(1)])
+
+
+def test_a_sequence_with_other_layers_is_recorded(caplog):
+    def make():
+        return nn.Sequential(
+            *(nn.Conv2d(3, 8, 3), nn.ReLU(), nn.GroupNorm(2, 8), nn.Dropout(0.2), nn.Conv2d(8, 9, 1), nn.Tanh()),
+            *(nn.Softmax(1), nn.Flatten(), nn.Linear(9 * 16, CLASSES)),
+        )
+
+    batches = [batch(samples, (3, 6, 6), seed) for seed, samples in enumerate((9, 9, 1, 5))]
+    for micro_batches in (1, 2):
+        assert_no_chain(make, "group_norm is not among", caplog, batches=batches, micro_batches=micro_batches)
+
+
+@pytest.mark.parametrize("register", ["register_forward_hook", "register_forward_pre_hook"])
+def test_hooks_of_a_whole_sequence_are_called(register):
+    calls = []
+
+    def make():
+        model = nn.Sequential(nn.Linear(INPUTS, 9), nn.Sequential(nn.LayerNorm(9), nn.Linear(9, CLASSES)))
+        getattr(model, register)(lambda *_: calls.append("outer"))
+        getattr(model[1], register)(lambda *_: calls.append("inner"))
+        return model
+
+    Run(make, "eager")
+    expected = calls.copy()
+    calls.clear()
+    Run(make, "native")
+    assert sorted(calls) == sorted(expected)
+
+
+def test_a_program_that_disagrees_with_torch_is_given_up(caplog, monkeypatch):
+    right = NativeStep.__call__
+
+    def wrong(self, inputs, target, **options):
+        return right(self, inputs.flip(1), target, **options)
+
+    monkeypatch.setattr(NativeStep, "__call__", wrong)
+    assert_no_chain(mlp, "its gradients differ from torch's", caplog)
+
+
+@pytest.mark.parametrize(("samples", "threads", "is_chain"), [(9, 1, True), (9, 16, True), (20000, 16, False)])
+def test_a_chain_takes_only_the_batches_on_which_it_is_faster(samples, threads, is_chain, monkeypatch):
+    monkeypatch.setattr(
+        native_engine, "estimate_chain_gain", lambda layers, n, _: estimate_chain_gain(layers, n, threads)
+    )
+    run = Run(mlp, "native", [batch(samples)] * 2)
+    assert (run.agreed, run.recorded) == ([is_chain] * 2, 0 if is_chain else 2)
+
+
+def test_a_batch_has_the_same_program_whichever_comes_first(monkeypatch):
+    """A resumed run may begin with the short last batch of an epoch."""
+    monkeypatch.setattr(native_engine, "estimate_chain_gain", lambda layers, samples, threads: 5 / samples)
+    forward, backward = (Run(mlp, "native", order, lr=0.0) for order in (BATCHES, BATCHES[::-1]))
+    assert forward.recorded == backward.recorded == 3
+    assert all(map(torch.equal, forward.gradients, backward.gradients[::-1]))
+
+
+@pytest.mark.parametrize(
+    ("name", "samples", "threads", "is_chain"),
+    [
+        ("perceptron", 100, 1, True),
+        ("perceptron(hidden=(1024, 1024))", 64, 1, False),
+        ("cnn", 50, 1, True),
+        ("cnn(batch_norm=True)", 50, 1, True),
+        ("cnn", 50, 8, False),
+    ],
+)
+def test_the_rule_prefers_a_chain_for_small_layers_on_few_threads(name, samples, threads, is_chain):
+    layers = lower_model(factory.build(name, inputs=(1, 28, 28), classes=10), torch.zeros(2, 1, 28, 28)).layers
+    assert (estimate_chain_gain(layers, samples, threads) > 1) == is_chain
+
+
+# -- the recorded step in a replica ------------------------------------------------------------------------------------
+
+
+def residual():
+    return Around(lambda m, x: x + torch.tanh(m.body(x)))
+
+
+def test_recorded_step_registers_no_hook_and_zeroes_no_gradient(monkeypatch):
+    def forbid(model):
+        monkeypatch.setattr(torch.Tensor, "register_post_accumulate_grad_hook", pytest.fail)
+        monkeypatch.setattr("manyhands.parallel.replica.data_replica._clear", pytest.fail)
+
+    assert Run(residual, "native", between=forbid).recorded == len(BATCHES)
+
+
+def test_a_buffer_that_appears_between_two_checks_is_found():
+    def remember(module, x):
+        module.passes = getattr(module, "passes", 0) + 1
+        if module.passes == 6:
+            module.register_buffer("late", torch.ones(()))
+        return module.body(x)
+
+    run = Run(partial(Around, remember), "native", BATCHES[:1] * 6)
+    assert (run.recorded, [place.name for place in run.replica.places]) == (6, ["late"])
+
+
+@pytest.mark.parametrize("micro_batches", [1, 2])
+def test_a_step_that_falls_back_to_torch_leaves_no_stale_gradient(micro_batches, caplog):
+    class Reverse(torch.autograd.Function):
+        forward = staticmethod(lambda ctx, x: x.clone())
+        backward = staticmethod(lambda ctx, gradient: -gradient)
+
+    def vary(module, x):
+        module.passes = passes = getattr(module, "passes", 0) + 1
+        return x if passes % 5 == 3 else Reverse.apply(module.body(x)) if passes % 5 == 0 else module.body(x)
+
+    assert_no_chain(partial(Around, vary), OWN_FORWARD, caplog, batches=BATCHES * 3, micro_batches=micro_batches)
+
+
+@pytest.mark.parametrize("micro_batches", [1, 3])
+def test_recorded_loss_may_return_its_own_count(micro_batches, caplog):
+    def loss(outputs, target):
+        return F.cross_entropy(outputs, target, reduction="sum", ignore_index=0), (target != 0).sum()
+
+    _, native = assert_no_chain(residual, OWN_FORWARD, caplog, loss=loss, micro_batches=micro_batches)
+    assert native.recorded == micro_batches * len(BATCHES)
+
+
+def test_a_recorded_loss_may_name_its_terms(caplog):
+    def loss(outputs, target):
+        fit, size = F.cross_entropy(outputs, target), outputs.square().mean()
+        return {"fit": fit, "size": 0.1 * size}
+
+    torch.manual_seed(0)
+    data = torch.randn(40, INPUTS), torch.arange(40) % CLASSES
+    task = mh.Task(residual, (data, data), loss=loss, batch_size=8, epochs=2)
+    with caplog.at_level(logging.INFO, "manyhands.engine.native"):
+        native, eager = (mh.train(task, mh.Plan(workers=1, engine=name), progress=False) for name in ("auto", "eager"))
+    assert "torch computes a step" not in caplog.text
+    assert native.plan.engine == "native"
+    for mine, theirs in zip(native.history, eager.history, strict=True):
+        assert mine["terms"] == pytest.approx(theirs["terms"], rel=1e-5)
+
+
+@pytest.mark.parametrize("sparse", [False, True])
+def test_a_table_with_sparse_gradients_learns_what_it_does_in_torch(sparse):
+    def make():
+        return nn.Sequential(nn.EmbeddingBag(50, 8, sparse=True), nn.Linear(8, CLASSES))
+
+    batches = [Batch((one.inputs.abs() * 10).long().clamp(max=49), one.target, one.count) for one in BATCHES * 2]
+    native, eager = (Run(make, engine, batches, sparse=sparse).model.state_dict() for engine in ("native", "eager"))
+    torch.testing.assert_close(native, eager, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+@needs_torchscript
+def test_a_scripted_model_is_not_recorded(caplog):
+    run = Run(lambda: nn.Sequential(torch.jit.script(mlp())), "native")
+    assert run.losses == Run(mlp, "eager").losses
+    assert "a module is compiled" in caplog.text
+
+
+def test_a_native_part_may_begin_with_a_module_that_overwrites_its_inputs():
+    model = nn.Sequential(nn.Linear(4, 4), nn.LayerNorm(4), nn.ReLU(inplace=True), nn.Linear(4, 2))
+    assert NativeEngine().find_obstacle(model, nn.CrossEntropyLoss(), torch.eye(4)) == ""
+
+
+def test_a_loss_beyond_float32_is_not_finite():
+    """At this rate each sample's loss is finite in the second step, and their sum is not."""
+    torch.manual_seed(0)
+    data = torch.ones(8, 4), torch.full((8, 1), 9.0)
+    task = mh.Task(nn.Linear(4, 1), data, loss="squared_error", optimizer="sgd(lr=7.6e16)", batch_size=4, steps=2)
+    with pytest.raises(mh.errors.NonFiniteLoss):
+        mh.train(task, mh.Plan(workers=1, engine="native"), progress=False)
+
+
+@pytest.mark.parametrize("compress", ["top_k", "qsgd"])
+def test_compressors_get_the_recorded_steps_gradients(compress):
+    torch.manual_seed(0)
+    task = mh.Task(residual, (torch.randn(48, INPUTS), torch.arange(48) % CLASSES), batch_size=8, epochs=1)
+    plans = (mh.Plan(workers=2, transport="threads", compress=compress, engine=name) for name in ("native", "eager"))
+    native, eager = (mh.train(task, plan, progress=False).state for plan in plans)
+    torch.testing.assert_close(native, eager, rtol=1e-4, atol=1e-5)

@@ -1,0 +1,16 @@
+"""A host that fails does not change what early stopping and a plateau schedule see."""
+
+import pytest
+
+from tests.launch.hosts.validating_run import PlacedFault, ValidatingRun, end_undisturbed
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+
+@pytest.mark.parametrize("method", [pytest.param("sum", marks=pytest.mark.e2e), "gather"])
+def test_a_worker_that_dies_during_a_validation_changes_no_number(network, tmp_path, method):
+    fault = PlacedFault("kill a worker", epoch=1, phase="validation", batch=2, victim=1)
+    run = ValidatingRun(network, method, [fault])
+    run.inject(fault)
+    assert run.finish(end_undisturbed(tmp_path / "undisturbed")) > 0
+    assert "restart 1" in run.output
