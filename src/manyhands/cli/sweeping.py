@@ -25,6 +25,7 @@ from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder, 
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.spec import HostSpec, parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
+from manyhands.launch.signals import catch_stop
 from manyhands.scripts.sweeps.capacity import choose_threads
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.hosts import TrialDealer
@@ -32,7 +33,7 @@ from manyhands.scripts.sweeps.inputs import CodeVersion
 from manyhands.scripts.sweeps.progress import SweepProgress
 from manyhands.scripts.sweeps.remote_spool import ARRIVING
 from manyhands.scripts.sweeps.report import SweepReport
-from manyhands.scripts.sweeps.runner import TrialRunner, catch_stop
+from manyhands.scripts.sweeps.runner import TrialRunner
 from manyhands.scripts.sweeps.settings import Settings, name_trial, select_trials
 from manyhands.scripts.sweeps.slurm import JobArray
 from manyhands.scripts.sweeps.sweep import ScriptSweep

@@ -14,10 +14,10 @@ import contextlib
 import logging
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from manyhands.launch.hosts.events import is_supervised
+from manyhands.launch.signals import StopRequest
 
 log = logging.getLogger(__name__)
 
@@ -67,8 +67,7 @@ def halt_on_signal(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator
         return
     main = threading.main_thread()
     watchdog: threading.Thread | None = None
-    is_finished, first_at = False, 0.0
-    is_pausing = False
+    is_finished = is_pausing = False
 
     def wait(number: int) -> None:
         log.warning("the run ends with a checkpoint; another Ctrl-C or SIGTERM ends it at once")
@@ -79,15 +78,16 @@ def halt_on_signal(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator
         else:
             signal.raise_signal(number)
 
+    def begin(number: int) -> bool:
+        nonlocal watchdog
+        if can_halt := is_pausing or halt():
+            watchdog = threading.Thread(target=wait, args=(number,), daemon=True, name="halting")
+            watchdog.start()
+        return can_halt
+
     def interrupt(number: int, _: object) -> None:
-        nonlocal watchdog, first_at
-        if is_finished or (watchdog is not None and time.monotonic() - first_at < once_s):
-            return
-        first_at = time.monotonic()
-        if watchdog is not None or not (is_pausing or halt()):
-            raise KeyboardInterrupt
-        watchdog = threading.Thread(target=wait, args=(number,), daemon=True, name="halting")
-        watchdog.start()
+        if not is_finished:
+            stop.handle(number)
 
     def pause(*_: object) -> None:
         nonlocal is_pausing
@@ -95,6 +95,7 @@ def halt_on_signal(halt: Callable[[], bool], *, once_s: float = 0.0) -> Iterator
             is_pausing = True
             halt()
 
+    stop = StopRequest(begin, debounce_s=once_s)
     if is_supervised():
         signal.signal(signal.SIGUSR1, pause)  # it stays, because a request that comes too late must not kill the rank
     old_handlers = {signal.SIGTERM: signal.signal(signal.SIGTERM, interrupt)}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,10 +12,11 @@ from typing import Any, Literal
 from manyhands.cli import output
 from manyhands.cli.hosts.launch import finish_run, supervise
 from manyhands.errors import BadInput
-from manyhands.launch.hosts.attempt import COMMAND_GRACE_S, AttemptResult
+from manyhands.launch.hosts.attempt import AttemptResult
 from manyhands.launch.hosts.detached import DetachedRun, RunLeft, read_job
 from manyhands.launch.hosts.spec import HostSpec
 from manyhands.launch.hosts.supervisor import HostSupervisor
+from manyhands.launch.signals import COMMAND_GRACE_S, STOP_SIGNALS, handle_signals
 
 #: How long ``stop`` waits for a command that follows the run to save and fetch it.
 HAND_OVER_TIMEOUT_S = 2 * COMMAND_GRACE_S
@@ -86,8 +86,5 @@ def leave_on_signals() -> Iterator[None]:
     def leave(*_: object) -> None:
         raise RunLeft
 
-    with contextlib.ExitStack() as restoring:
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                restoring.callback(signal.signal, number, signal.signal(number, leave))
+    with handle_signals(dict.fromkeys(STOP_SIGNALS, leave)):
         yield

@@ -30,12 +30,11 @@ from manyhands.launch.protocol import (
     StepBegun,
     WorkerReady,
 )
+from manyhands.launch.signals import FAILURE_GRACE_S
 from manyhands.launch.transfer.messages import decode, encode
 
 log = logging.getLogger(__name__)
 
-#: How long others may still report after the first failure, which is not always the cause.
-FAILURE_GRACE_S = 2.0
 #: How long a worker may take to import torch and join.
 START_TIMEOUT_S = 120.0
 #: How long a worker may take to end when it is asked; then it is killed.

@@ -23,10 +23,9 @@ import os
 import queue
 import shlex
 import signal
-import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -39,6 +38,7 @@ from manyhands.launch.hosts.job import HostJob
 from manyhands.launch.hosts.output import RankOutputPrinter
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.interruption import EXIT_PAUSED
+from manyhands.launch.signals import COMMAND_GRACE_S, FAILURE_GRACE_S, SCRIPT_GRACE_S, StopRequest
 
 log = logging.getLogger(__name__)
 
@@ -47,12 +47,6 @@ log = logging.getLogger(__name__)
 AttemptObserver = Callable[[HostEvent | None], signal.Signals | None]
 
 TICK_S = 0.5
-#: After a failure, the other ranks get this long to report theirs and to run their exit handlers.
-FAILURE_GRACE_S = 2.0
-#: How long ranks may take to end after Ctrl-C: a script as under torchrun, and `train` to save and copy a checkpoint.
-SCRIPT_GRACE_S, COMMAND_GRACE_S = 30.0, 600.0
-#: Signals within this time count as one: ``timeout`` and ``uv run`` send theirs twice.
-DEBOUNCE_S = 0.2
 #: So many folders are named in which files stay on the hosts.
 MAX_STRAYS = 10
 
@@ -114,7 +108,7 @@ class HostAttempt:
         self._is_settled = True
         self._is_pausing = False
         self._signals: list[signal.Signals] = []  # of the user, not yet passed on
-        self._interrupted_at: float | None = None
+        self._stop = StopRequest(self._interrupt)
         self._interruption = ""  # its cause, unless that is the user
         self._is_halted = False
         self._shown_unknown: set[str] = set()
@@ -128,7 +122,7 @@ class HostAttempt:
         With None, an earlier command has started them. Raises `RunLeft` if this one is only to start them.
         """
         is_following = self._detached is not None and self._detached.purpose == "attach"
-        with self._output.held_lines, contextlib.nullcontext() if is_following else self._catch_signals():
+        with self._output.held_lines, contextlib.nullcontext() if is_following else self._stop.listen():
             try:
                 if variables is None:
                     self._catch_up(observe)
@@ -166,16 +160,18 @@ class HostAttempt:
             if host.name not in self._shown_unknown:
                 self._shown_unknown.add(host.name)
                 log.warning("host %s cannot be reached, so only the others are followed: %s", host.name, host.loss)
-        if self._interrupted_at is None and event is None and detached.wants_stop():
+        if not self._stop.is_made() and event is None and detached.wants_stop():
             self._interrupt(signal.SIGINT)
-        if detached.has_started(event) and self._interrupted_at is None and not self._failures:
+        if detached.has_started(event) and not self._stop.is_made() and not self._failures:
             raise RunLeft
 
-    def _interrupt(self, number: int) -> None:
-        self._interrupted_at = time.monotonic()
+    def _interrupt(self, number: int) -> bool:
+        """Keep a signal for the ranks. Closing the terminal counts as SIGTERM."""
+        self._stop.note()
         self._signals.append(signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
         self._hosts[0].outage.give_up_soon()
         self._events.put(None)
+        return True
 
     def list_hosts(self) -> list[HostConnection]:
         """Return the connected hosts whose ranks have not been left out."""
@@ -265,7 +261,7 @@ class HostAttempt:
                 if event is None:
                     continue
                 self._handle(event)
-            if (number := observe(event)) is not None and self._interrupted_at is None and not self._failures:
+            if (number := observe(event)) is not None and not self._stop.is_made() and not self._failures:
                 if number == signal.SIGKILL:
                     self._is_halted = True
                     return
@@ -286,26 +282,6 @@ class HostAttempt:
     def _end_within(self, seconds: float) -> None:
         self._deadline = min(self._deadline, time.monotonic() + seconds)
 
-    @contextlib.contextmanager
-    def _catch_signals(self) -> Iterator[None]:
-        """Keep the first Ctrl-C or SIGTERM for the ranks; a second raises `KeyboardInterrupt`.
-
-        Closing the terminal counts as SIGTERM, but never as a second signal.
-        """
-
-        def interrupt(number: int, _: object) -> None:
-            if self._interrupted_at is None:
-                self._interrupt(number)
-            elif number != signal.SIGHUP and time.monotonic() - self._interrupted_at > DEBOUNCE_S:
-                raise KeyboardInterrupt
-
-        with contextlib.ExitStack() as restoring:
-            is_main = threading.current_thread() is threading.main_thread()
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if is_main else ():
-                if signal.getsignal(number) is not signal.SIG_IGN:
-                    restoring.callback(signal.signal, number, signal.signal(number, interrupt))
-            yield
-
     def _handle(self, event: HostEvent) -> None:
         if isinstance(event, HostLoss) or event.host not in self._host_of or event.rank in self._gone:
             return
@@ -315,7 +291,7 @@ class HostAttempt:
             case RankNotice(kind="line") if event.rank or not self._output.is_holding:  # rank 0 has also written it
                 self._output.add_line(event.rank, event.values["line"])
             case RankNotice(kind="abandoned"):
-                self._interrupted_at = self._interrupted_at or time.monotonic()
+                self._stop.note()
                 self._interruption = (
                     f"the hosts have stopped, since this machine was silent for {self._job.grace_s:g} s (--grace)"
                 )
@@ -361,7 +337,7 @@ class HostAttempt:
             self._check_joins()
         elif event.rank in self._with_result or (self._is_pausing and event.status == EXIT_PAUSED):
             self._end_within(COMMAND_GRACE_S)
-        elif self._interrupted_at is None and all(x.rank != event.rank for x in (*self._failures, *self._deferred)):
+        elif not self._stop.is_made() and all(x.rank != event.rank for x in (*self._failures, *self._deferred)):
             cause = f"worker {event.rank} on {event.host} {describe_exit_code(event.status)}"
             is_killed = event.status < 0 or event.status - 128 in (signal.SIGINT, signal.SIGTERM)
             if not is_killed:
@@ -396,12 +372,12 @@ class HostAttempt:
             return
         self._failures += [*self._deferred, failure]
         self._deferred.clear()
-        if self._interrupted_at is None:
+        if not self._stop.is_made():
             self._output.is_holding = True
             self._end_within(FAILURE_GRACE_S)
 
     def _conclude(self) -> AttemptResult:
-        if self._interrupted_at is not None:
+        if self._stop.is_made():
             return AttemptResult("interrupted", EXIT_INTERRUPTED, self._interruption)
         statuses = [status for rank, status in sorted(self._statuses.items()) if rank not in self._gone]
         is_complete = self._have_all_ended()

@@ -30,8 +30,8 @@ from manyhands.engine.autostart.workspace import audit
 from manyhands.engine.autostart.workspace.plan import Workspace
 from manyhands.engine.autostart.workspace.written import CONTROL, collect_files, iter_written
 from manyhands.launch.hash_seed import add_hash_seed
-from manyhands.launch.hosts.attempt import SCRIPT_GRACE_S
 from manyhands.launch.hosts.remote import process_tree
+from manyhands.launch.signals import SCRIPT_GRACE_S
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.inputs import TrialLog
 from manyhands.scripts.sweeps.output import TrialOutput

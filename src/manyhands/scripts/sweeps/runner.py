@@ -11,13 +11,12 @@ import signal
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from manyhands.engine.autostart.workspace.written import collect_files
 from manyhands.errors import ManyhandsError
-from manyhands.launch.hosts.attempt import DEBOUNCE_S
 from manyhands.scripts.sweeps import capacity
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord, read_record
 from manyhands.scripts.sweeps.keeper import INTERRUPT, KILL, TrialKeeper
@@ -34,24 +33,6 @@ MEASURE_EVERY_S, MEASURE_LOAD = 0.25, 0.01
 MAX_KILLS = 3
 #: The free memory wavers, so a new limit is announced at most so often.
 EXPLAIN_EVERY_S = 20.0
-
-
-@contextlib.contextmanager
-def catch_stop() -> Iterator[Callable[[], bool]]:
-    """Yield a function that tells whether Ctrl-C, SIGTERM or SIGHUP has come. A second raises `KeyboardInterrupt`."""
-    first_at = math.inf
-
-    def note(number: int, _: object) -> None:
-        nonlocal first_at
-        if number != signal.SIGHUP and time.monotonic() - first_at > DEBOUNCE_S:
-            raise KeyboardInterrupt
-        first_at = min(first_at, time.monotonic())
-
-    with contextlib.ExitStack() as restoring:
-        for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                restoring.callback(signal.signal, number, signal.signal(number, note))
-        yield lambda: first_at < math.inf
 
 
 class TrialQueue:

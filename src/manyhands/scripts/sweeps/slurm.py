@@ -19,9 +19,10 @@ from collections.abc import Callable, Sequence
 
 from manyhands._internal import files
 from manyhands.errors import BadInput, ManyhandsError
+from manyhands.launch.signals import catch_stop
 from manyhands.scripts.sweeps.folder import SweepFolder
 from manyhands.scripts.sweeps.progress import SweepProgress
-from manyhands.scripts.sweeps.runner import TICK_S, TrialQueue, TrialRunner, catch_stop
+from manyhands.scripts.sweeps.runner import TICK_S, TrialQueue, TrialRunner
 from manyhands.scripts.sweeps.sweep import ScriptSweep
 from manyhands.scripts.sweeps.trial_files import SNAPSHOT_FILE, take_snapshot
 

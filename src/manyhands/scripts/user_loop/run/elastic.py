@@ -37,6 +37,7 @@ from manyhands.engine.autostart.record import StartRecord
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.launch.hash_seed import add_hash_seed
+from manyhands.launch.signals import handle_signals
 from manyhands.scripts.user_loop.run import rank_notes, signals
 
 _torchrun: Any = torch_run  # it has no type hints
@@ -103,13 +104,11 @@ class ElasticRun:
 
         heard = [name for name in _ENDING_SIGNALS if signal.getsignal(signal.Signals[name]) is not signal.SIG_IGN]
         self._args.signals_to_handle = ",".join(heard)  # nohup ignores one
-        handlers = {
-            **dict.fromkeys(heard, interrupt),
-            **dict.fromkeys(("SIGUSR1", "SIGUSR2"), lambda n, _: signals.pass_on(rank_notes.list_pids(folder), n)),
-            "SIGTSTP": lambda *_: signals.suspend(rank_notes.list_pids(folder)),
-        }
-        # torch replaces the handlers, and does not put them back.
-        with signals.handle_signals(handlers), intercept_torch(subprocess.Popen, "__init__", _start_in_group):
+        with (
+            handle_signals(dict.fromkeys(heard, interrupt)),  # torch replaces the handlers, and does not put them back
+            signals.relay_signals(lambda: rank_notes.list_pids(folder)),
+            intercept_torch(subprocess.Popen, "__init__", _start_in_group),
+        ):
             logging.disable(logging.ERROR)
             try:
                 _torchrun.run(self._args)

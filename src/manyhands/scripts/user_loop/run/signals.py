@@ -11,8 +11,7 @@ import os
 import signal
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import Any
 
@@ -20,11 +19,8 @@ from greenlet import getcurrent
 
 from manyhands._internal.host import system
 from manyhands.launch.groups.base import WorkerGroup
+from manyhands.launch.signals import SCRIPT_GRACE_S, STOP_SIGNALS, StopRequest, handle_signals
 
-#: How long scripts may take to end after a signal, as under torchrun; a second signal ends them at once.
-GRACE_PERIOD_S = 30.0
-#: Signals within this time count as one: ``timeout`` and ``uv run`` send theirs twice.
-DEBOUNCE_S = 0.2
 #: The modules through which a script enters calls that communicate.
 _COLLECTIVE_MODULES = {
     f"manyhands.scripts.user_loop.{name}"
@@ -45,42 +41,29 @@ interrupted = threading.Event()
 def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool]) -> Iterator[None]:
     """Forward the launcher's signals to the workers. After Ctrl-C or SIGTERM, always raise `KeyboardInterrupt`."""
     pids = group.pids[:workers]
-    first_at: float | None = None
 
-    def interrupt(number: int, _: object) -> None:
-        nonlocal first_at
-        if first_at is None and started():
-            first_at = time.monotonic()
-            group.end_within(GRACE_PERIOD_S)
+    def begin(number: int) -> bool:
+        if is_running := started():
+            group.end_within(SCRIPT_GRACE_S)
             pass_on(pids, number)
-        elif first_at is None or (time.monotonic() - first_at > DEBOUNCE_S and signal.Signals(number).name != "SIGHUP"):
-            raise KeyboardInterrupt
+        return is_running
 
-    handlers = dict.fromkeys(("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT"), interrupt)
-    with handle_signals(
-        {
-            **handlers,
-            **dict.fromkeys(("SIGUSR1", "SIGUSR2"), lambda number, _: pass_on(pids, number)),
-            "SIGTSTP": lambda *_: suspend(pids),
-        }
-    ):
+    stop = StopRequest(begin)
+    with stop.listen([*STOP_SIGNALS, "SIGQUIT"]), relay_signals(lambda: pids):
         try:
             yield
         except BaseException:
             _send(pids, "SIGKILL")
-            if first_at is None:
+            if not stop.is_made():
                 raise
-    if first_at is not None:
+    if stop.is_made():
         raise KeyboardInterrupt
 
 
-def handle_signals(handlers: Mapping[str, Callable[[int, Any], None]]) -> contextlib.ExitStack:
-    """Handle those of the named signals that this system has and that are not ignored, until the result is closed."""
-    restoring = contextlib.ExitStack()
-    for name, handler in handlers.items() if threading.current_thread() is threading.main_thread() else ():
-        if (number := getattr(signal, name, None)) and signal.getsignal(number) is not signal.SIG_IGN:
-            restoring.callback(signal.signal, number, signal.signal(number, handler))
-    return restoring
+def relay_signals(list_pids: Callable[[], Sequence[int]]) -> contextlib.ExitStack:
+    """Pass Ctrl-Z and the user's own signals on to the workers, until the result is closed."""
+    users = dict.fromkeys(("SIGUSR1", "SIGUSR2"), lambda number, _: pass_on(list_pids(), number))
+    return handle_signals({**users, "SIGTSTP": lambda *_: suspend(list_pids())})
 
 
 def pass_on(pids: Sequence[int], number: int) -> None:
