@@ -177,7 +177,7 @@ def test_a_wrapper_of_the_backward_pass_sees_each(monkeypatch):
 
 @pytest.mark.wide
 def test_models_of_one_step_soon_stop_being_logged_but_one_that_lasts_is_replayed(monkeypatch):
-    monkeypatch.setattr(decisions, "FREE_S", 0.1)
+    monkeypatch.setattr(decisions, "BUDGET_S", 0.1)
     with mh.accelerate() as acceleration:
         for _ in range(60):
             fit(build_model(), steps=1)

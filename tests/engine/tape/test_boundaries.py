@@ -78,7 +78,7 @@ def run_cell(lengths, toss=lambda: False):
 
 @pytest.mark.wide
 def test_small_rounds_share_a_region_and_the_loop_may_end_in_any_of_them():
-    with mock.patch.object(decisions, "FREE_S", math.inf):
+    with mock.patch.object(decisions, "BUDGET_S", math.inf):
         report, replayed = run_cell(lambda step: 5 + step * 7 % 23)
     assert replayed >= 45
     # Whole steps until the loop is found; then the first rounds, later ones, and each ending.
@@ -247,15 +247,15 @@ def test_a_call_that_was_idle_begins_steps_again_once_a_backward_pass_uses_it(ha
     assert report.native_steps - sum(report.divided_steps.values()) >= 22
 
 
-def test_recordings_that_never_pay_share_one_loan():
+def test_recordings_that_never_pay_share_one_extra_budget():
     model = nn.ModuleList(nn.Sequential(*(nn.Linear(n, n) for _ in range(20))) for n in range(2, 42))
     with mh.accelerate(model) as acceleration:
         for layers in model:
             for _ in range(2):
                 layers(torch.ones(2, layers[0].in_features)).sum().backward()
         cost = acceleration._follower.newest.cost
-    loan_s = (decisions.TRIES + 1) * (cost.record_s + 2 * cost.log_s)
-    assert 0 < -acceleration.report().estimated_gain_s < decisions.FREE_S + loan_s
+    extra_s = (decisions.BUDGETED_RECORDINGS + 1) * (cost.record_s + 2 * cost.log_s)
+    assert 0 < -acceleration.report().estimated_gain_s < decisions.BUDGET_S + extra_s
 
 
 def test_a_comparison_with_none_has_torchs_answer_and_divides_no_step():

@@ -63,8 +63,8 @@ def test_a_long_step_is_recorded_for_any_batch_size(long_steps, width):
 
 @pytest.mark.wide
 def test_many_checkpointed_layers_that_begin_alike_are_recorded_in_the_same_step(long_steps, monkeypatch):
-    monkeypatch.setattr(policy, "FREE_S", 1e-6)
-    monkeypatch.setattr(policy, "ALLOWANCE", 0)
+    monkeypatch.setattr(policy, "BUDGET_S", 1e-6)
+    monkeypatch.setattr(policy, "BUDGET_SHARE", 0)
     model = nn.ModuleList(nn.Sequential(nn.Tanh(), nn.Linear(9, 9), nn.Tanh()) for _ in range(40))
     model.forward = lambda x: functools.reduce(lambda y, layer: checkpoint(layer, y, use_reentrant=False), model, x)
     with mh.accelerate() as acceleration:
@@ -165,7 +165,7 @@ def test_the_small_regions_of_an_evaluation_are_not_logged_in_every_batch():
 
 
 def test_a_step_that_repeats_is_recorded_however_long_its_logs_take(costly, monkeypatch):
-    monkeypatch.setattr(costs, "LOG_S", 100 * policy.FREE_S)
+    monkeypatch.setattr(costs, "LOG_S", 100 * policy.BUDGET_S)
     assert assert_as_torch(plain).torch_steps == {backoff.RARE.text: 1}
 
 
@@ -201,7 +201,7 @@ def test_programs_that_take_turns_soon_begin_their_own_steps(period):
 
 def test_a_known_model_ends_the_rest_of_another(monkeypatch):
     monkeypatch.setattr(policy, "MAX_LOSS_S", 0.0)
-    monkeypatch.setattr(rest, "VAIN_STEPS", 4)
+    monkeypatch.setattr(rest, "MAX_FAILED_STEPS", 4)
     whole, divided = nn.Linear(4, 4), TwoSmallRegions()
     with mh.accelerate() as acceleration:
         for model in [whole] * 5 + [divided] * 20:
@@ -224,7 +224,7 @@ class Field(nn.Module):
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_small_native_evaluations_keep_off_a_rest_unless_the_calls_around_them_are_declined(monkeypatch, is_wrapped):
     monkeypatch.setattr(policy, "MAX_LOSS_S", 0.0)
-    monkeypatch.setattr(rest, "VAIN_STEPS", 16)
+    monkeypatch.setattr(rest, "MAX_FAILED_STEPS", 16)
     monkeypatch.setattr(stock_calls, "FIRST_RECORDING", 2)
     model, field, x = TwoSmallRegions(), Field(), torch.randn(3, 4)
     expected = field(x).detach()
@@ -240,7 +240,7 @@ def test_small_native_evaluations_keep_off_a_rest_unless_the_calls_around_them_a
 
 def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next_model(monkeypatch):
     monkeypatch.setattr(policy, "MAX_LOSS_S", 0.0)
-    monkeypatch.setattr(rest, "VAIN_STEPS", 4)
+    monkeypatch.setattr(rest, "MAX_FAILED_STEPS", 4)
     model = TwoSmallRegions()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
 
@@ -265,9 +265,9 @@ def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next
 
 
 @pytest.mark.wide
-def test_steps_that_grow_and_never_repeat_get_no_ever_larger_loans_for_their_logs():
+def test_steps_that_grow_and_never_repeat_get_no_ever_larger_budget_for_their_logs():
     model, spent_s = nn.Linear(4, 4), []
-    with mock.patch.object(policy, "FREE_S", 0.02), mh.accelerate(model) as acceleration:
+    with mock.patch.object(policy, "BUDGET_S", 0.02), mh.accelerate(model) as acceleration:
         for step in range(600):
             y = model(torch.randn(3, 4))
             for _ in range(20 + step):
@@ -275,7 +275,7 @@ def test_steps_that_grow_and_never_repeat_get_no_ever_larger_loans_for_their_log
             y.sum().backward()
             spent_s.append(-acceleration._follower.store.decisions.gain_s)
     torch_s = 3 * costs.OPERATOR_S * sum(range(20, 620))
-    assert max(spent_s) < 3 * 0.02 + 2 * policy.ALLOWANCE * torch_s
+    assert max(spent_s) < 3 * 0.02 + 2 * policy.BUDGET_SHARE * torch_s
 
 
 def test_a_step_that_is_left_to_torch_is_not_intercepted_after_its_last_module():
@@ -297,8 +297,8 @@ def test_a_program_is_checked_when_it_first_adds_to_gradients(long_steps):
     assert checks == [0, 1, 1, 1, 2, 2]
 
 
-def test_episodes_whose_lengths_repeat_by_chance_get_no_loan(costly, monkeypatch):
-    monkeypatch.setattr(policy, "FREE_S", 0.1)
+def test_episodes_whose_lengths_repeat_by_chance_get_no_extra_budget(costly, monkeypatch):
+    monkeypatch.setattr(policy, "BUDGET_S", 0.1)
     monkeypatch.setattr(policy.RecordingPolicy, "learn_loop", lambda *_: False)
     model = nn.Linear(4, 4)
     with mh.accelerate() as acceleration:

@@ -97,7 +97,7 @@ class DividedStep(StepProgress):
         is_rejected = log.cut == (position, func) and not log.has_large_inputs
         if (is_varying or is_rejected) and learn_side_call(self, func, args, kwargs, result):
             assert self.start is not None
-            self.start.vain_logs = 0
+            self.start.failed_logs = 0
             self._abandon(reason := log.reason or VARYING_SHAPE, counts=False)
             self.give_up(reason)
         elif log.reason:
@@ -123,7 +123,8 @@ class DividedStep(StepProgress):
         start = self.start
         if start is None or start is not self.first or not self.store.idle_calls.add(self.site):
             return False
-        start.debt = start.new_forms = start.misses = start.vain_logs = 0  # other places may have the same first call
+        # Other places may have the same first call.
+        start.failures = start.new_forms = start.misses = start.failed_logs = 0
         return True
 
     def _learn_filling(self) -> bool:

@@ -38,13 +38,15 @@ from manyhands.engine.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engine.tape.match.subclasses import CastResults
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.match.thresholds import THRESHOLD_LOOP
-from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL, TRIES
+from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL
 from manyhands.engine.tape.policy.decisions import NEVER, TOO_DIVIDED, VARYING_CALLS
 from manyhands.engine.tape.policy.ledger import NATIVE, RECORDING, TimeAccount
 from manyhands.engine.tape.policy.starts import StepStartRecord
 from manyhands.engine.tape.policy.store import ProgramStore
 from manyhands.engine.tape.replay.steps import ProgramReplay, TapeReplay
 
+#: After this many steps in a row that began with frozen layers and got no program, such layers run on their own.
+MAX_FROZEN_FAILURES = 8
 STEP_DIFFERS_REASON = Reason("the step differs from the recorded ones", Cause.VARYING_CALLS)
 _STEP, _CALL = Scope.STEP, Scope.CALL
 NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
@@ -126,7 +128,7 @@ class StepProgress:
     @property
     def takes_frozen_layers(self) -> bool:
         """Whether the frozen layers with which its model begins are a part of it, and not calls of their own."""
-        return self.site is not None and not self.reason and self.store.frozen_failures < 2 * TRIES
+        return self.site is not None and not self.reason and self.store.frozen_failures < MAX_FROZEN_FAILURES
 
     @property
     def is_hopeless(self) -> bool:

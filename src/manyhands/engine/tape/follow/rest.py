@@ -15,8 +15,8 @@ from manyhands.engine.tape.policy.ledger import TimeAccount
 from manyhands.engine.tape.policy.starts import StepStartRecord
 from manyhands.engine.tape.policy.store import ProgramStore
 
-#: A rest begins after so many hopeless steps in a row, between which nothing native has gained.
-VAIN_STEPS = 64
+#: A rest begins after this many steps in a row that were given up, if nothing native has gained between them.
+MAX_FAILED_STEPS = 64
 
 
 class Rest:
@@ -58,10 +58,10 @@ class Rest:
         self._starts.append(weakref.ref(step.first))
         if len(self._starts) == 1:
             self._charged_s = sum(statistics.torch_s.values())
-        elif len(self._starts) >= VAIN_STEPS and step.reason:
+        elif len(self._starts) >= MAX_FAILED_STEPS and step.reason:
             self._reason, self._thread_id = step.reason, step.thread_id
             self._length = self._left = RETRY_FACTOR * (self._store.early.steps - self._first_step)
-            self._step_s = (sum(statistics.torch_s.values()) - self._charged_s) / VAIN_STEPS
+            self._step_s = (sum(statistics.torch_s.values()) - self._charged_s) / MAX_FAILED_STEPS
             self._began_s, self.is_active = statistics.read_clock(), True
             interception.resting.append(weakref.WeakMethod(self._count_pass))
             resting_modules.update(key for key, model in self.models.copy().items() if model in self._called)
@@ -100,7 +100,7 @@ class Rest:
             interception.resting[:] = [x for x in interception.resting if x() not in (None, self._count_pass)]
             self.is_active = False
             for start in filter(None, (reference() for reference in self._starts)):
-                self._store.decisions.forgive(start, (self._length - self._left) // VAIN_STEPS)
+                self._store.decisions.end_rest(start, (self._length - self._left) // MAX_FAILED_STEPS)
         self._starts.clear()
 
     def close(self) -> None:

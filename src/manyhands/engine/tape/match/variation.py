@@ -56,7 +56,7 @@ class Variation:
     """The distinct sizes with which one sequence of calls has been logged."""
 
     def __init__(self) -> None:
-        self.sightings = 0
+        self.hits = 0
         #: Why recording has failed, and whether it has with symbols.
         self.failure: Reason | None = None
         self.needs_constants = False
@@ -69,7 +69,7 @@ class Variation:
 
     def add(self, transcript: Transcript) -> None:
         """Count a logged step."""
-        self.sightings += 1
+        self.hits += 1
         sample = tuple(list_integers(transcript.slots[number].value) for _, number in _iter_given(transcript))
         self._counts[hash(sample)] += 1
         self.is_repeated = self._counts[hash(sample)] > min(len(self._counts), 2)

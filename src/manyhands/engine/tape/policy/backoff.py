@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 
-#: So often anything may fail. From then on, each failure doubles the number of steps that are not even looked at.
-TRIES = 4
+#: After this many failures, each further one doubles the number of steps that go straight to torch.
+MAX_FAILURES = 4
 MAX_SKIPPED_STEPS = 4096
 RARE = Reason("a step of this form is rare", Cause.RARE)
 TOO_SMALL = Reason("a region is too small to gain", Cause.TOO_SMALL)
@@ -17,8 +17,8 @@ TOO_SMALL = Reason("a region is too small to gain", Cause.TOO_SMALL)
 class Backoff:
     """The attempts to follow one piece of code."""
 
-    #: Grows with each attempt in vain, and shrinks with each success.
-    debt: float = 0.0
+    #: A weighted count of the failed attempts. Each success takes one off.
+    failures: float = 0.0
     #: How many further times it goes straight to torch, and why.
     skips: int = 0
     reason: Reason | None = None
@@ -29,11 +29,11 @@ class Backoff:
             self.skips -= 1
             return
         self.reason = self.reason if reason == RARE and self.reason else reason
-        self.debt += TRIES - 1 if reason == TOO_SMALL else weight  # what is small seldom grows
-        if self.debt >= TRIES:
-            self.skips = int(min(2 ** min(self.debt - TRIES + 1, 32), MAX_SKIPPED_STEPS))
+        self.failures += MAX_FAILURES - 1 if reason == TOO_SMALL else weight  # what is small seldom grows
+        if self.failures >= MAX_FAILURES:
+            self.skips = int(min(2 ** min(self.failures - MAX_FAILURES + 1, 32), MAX_SKIPPED_STEPS))
 
     def succeed(self) -> None:
         """Count a native time."""
-        self.debt = self.debt - 1 if self.debt > 1.0 else 0.0
+        self.failures = self.failures - 1 if self.failures > 1.0 else 0.0
         self.reason = None

@@ -1,13 +1,13 @@
 """Decides from counts which steps and regions are logged, recorded and followed.
 
-1. A training step is recorded when its calls repeat. It need not wait if that is cheap, or if its code exists.
-2. An evaluation, or an exception among the steps, waits until it has come often enough to have paid for that.
-3. A region has to save more than its borders take, and a divided step more than following it takes. A whole step keeps
-   its program.
-4. Logs and recordings stop while they have cost too much more than programs have saved, and logs that keep
-   leading to no program become ever rarer.
+1. A training step is recorded when its calls repeat. It need not wait if recording is cheap, or if its code is cached.
+2. An evaluation, or an unusual step, waits until its hit count shows that a program would pay for its recording.
+3. A region must save more time than entering and leaving it costs. A step that is divided into regions must save more
+   than intercepting its other calls costs. A step that is one program always keeps it.
+4. Logs and recordings are paid from a budget, to which programs add what they save. While it is empty, nothing is
+   logged. After several logs that have led to no program, the next ones come at ever longer intervals.
 
-Each follower has an account of its own, so that a training does not depend on the one before it.
+Each follower has its own budget, so that a training does not depend on the one before it. All times are estimates.
 """
 
 from __future__ import annotations
@@ -27,21 +27,37 @@ from manyhands.engine.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 from manyhands.engine.tape.match.thresholds import THRESHOLD_LOOP
 from manyhands.engine.tape.match.variation import Variation
-from manyhands.engine.tape.policy.backoff import MAX_SKIPPED_STEPS, RARE, TOO_SMALL, TRIES
+from manyhands.engine.tape.policy.backoff import MAX_FAILURES, MAX_SKIPPED_STEPS, RARE, TOO_SMALL
 from manyhands.engine.tape.policy.ledger import ReplayStatistics
 from manyhands.engine.tape.policy.loops import ParameterCall, choose_rounds, count_rounds, find_loop
 from manyhands.engine.tape.policy.starts import StepStartRecord
 from manyhands.engine.tape.replay.step_policy import StepPolicy
 
-#: What logs and recordings may lose: so many seconds, and this share of the time of the steps that torch computes.
-FREE_S, ALLOWANCE = 1.0, 0.02
-#: A recording that takes at most so long happens at first sight, until so many programs have not paid.
+#: The budget starts with this time, and grows by this share of the time of the steps that torch computes.
+BUDGET_S, BUDGET_SHARE = 1.0, 0.02
+#: It also covers this many recordings of the costliest calls that have repeated, and logs of each region of one step.
+BUDGETED_RECORDINGS, BUDGETED_REGION_LOGS = 4, 8
+#: A recording that takes at most this long happens at the first hit, unless this many programs were used only once.
 MAX_CHEAP_S, MAX_UNUSED = 0.1, 2
+#: The steps that begin with the same call get at most this many recordings at a first hit.
+MAX_EARLY_RECORDINGS = 4
+#: In a run that may resume, this many programs with constant sizes come before one with symbolic sizes.
+MAX_CONSTANT_FORMS = 4
+#: Misses are frequent if at most this many hits lie between them.
+MAX_MISS_INTERVAL = 4
+#: After this many logs without a program, the interval between logs doubles with each.
+MAX_FAILED_LOGS = 8
+#: Steps are searched for a loop once this many of their logs have differed.
+MIN_LOOP_FORMS = 4
+#: A step that waits for its recording counts as at least this share of a failure.
+MIN_WAITING_WEIGHT = 1 / 8
+#: A mask ends a region if it selects too few values for a symbol in this share of the steps.
+RARE_MASK_SHARE = 1 / 8
 #: From this time on, a step is recorded for any batch size at once. A shorter one is cheap to record again.
 MIN_LONG_STEP_S = 0.02
-#: Divided steps are left alone once following them has lost so much.
+#: Divided steps go back to torch once following them has lost this much time.
 MAX_LOSS_S = 0.25
-#: What has not gained gets another try when it has come so many times as often.
+#: What has not gained gets another try whenever its hit count has grown by this factor.
 RETRY_FACTOR = 8
 #: These bound memory: the programs of a follower, and its tables of first calls and of forms.
 MAX_PROGRAMS, MAX_REMEMBERED = 256, 4096
@@ -58,9 +74,9 @@ class RecordingPolicy:
         self.statistics = statistics
         self._policy = policy
         self.mode = read_recording_mode()
-        #: What programs have saved less all that was spent, and how far that may fall below zero beyond `FREE_S`.
-        self.gain_s = self._allowance_s = self._loan_s = self._step_loan_s = 0.0
-        self._borrowing_step = 0
+        #: What programs have saved less all that was spent, and what has been added to `BUDGET_S`.
+        self.gain_s = self._earned_budget_s = self._extra_budget_s = self._step_budget_s = 0.0
+        self._budgeted_step = 0
         #: By the hash of a transcript's keys.
         self.variations: dict[int, Variation] = {}
         #: The calls with which the rounds of loops begin, by their function, each with the rounds of a region.
@@ -80,61 +96,63 @@ class RecordingPolicy:
         """Count a step or a region that no program fits; return whether to log it."""
         before_last, last = start.last_misses  # an epoch's last step and the next one's first often both differ
         start.misses += 1
-        start.last_misses = last, start.sightings
+        start.last_misses = last, start.hits
         if start.skips or start.misses <= 0 or self.mode is RecordingMode.NEVER:
             return False
-        if start.is_anywhere and start.sightings == 1:  # what has divided this step may not come again
+        if start.is_anywhere and start.hits == 1:  # what has divided this step may not come again
             return False
-        if self._is_free(start) or self.takes_all:
+        if self._needs_no_repeat(start) or self.takes_all:
             return True
-        if not start.logs and start.sightings >= RETRY_FACTOR:  # calls of unknown cost can set no allowance aside
+        if not start.logs and start.hits >= RETRY_FACTOR:  # calls of unknown cost add nothing to the budget
             return True
-        is_frequent = start.sightings - last <= TRIES and start.sightings - before_last <= 2 * TRIES
+        is_frequent = start.hits - last <= MAX_MISS_INTERVAL and start.hits - before_last <= 2 * MAX_MISS_INTERVAL
         is_usual = start.is_training and (is_frequent or not start.replays)
-        return (is_usual or start.cost.pays_within(start.misses)) and self._has_funds()
+        return (is_usual or start.cost.pays_within(start.misses)) and self._has_budget()
 
     def find_objection(self, start: StepStartRecord, transcript: Transcript, *, has_code: bool) -> Reason | None:
         """Count a complete log; return why it should get no program now, or None."""
         self.count_log(start, transcript)
         if (start.is_anywhere or transcript.calls[-1].func is not END_OF_STEP) and not self.pays_as_region(start, 0):
-            start.debt += TRIES * start.is_anywhere  # a step has many such regions, and each log costs
+            start.failures += MAX_FAILURES * start.is_anywhere  # a step has many such regions, and each log costs
             return TOO_SMALL
         if len(self.variations) > MAX_REMEMBERED:
             self.variations.clear()
         start.forms.add(form := hash(tuple(transcript.keys)))
         variation = self.variations.setdefault(form, Variation())
         variation.add(transcript)
-        start.new_forms = start.new_forms + 1 if variation.sightings == 1 else 0
-        if self._is_free(start, has_code=has_code):
+        start.new_forms = start.new_forms + 1 if variation.hits == 1 else 0
+        if self._needs_no_repeat(start, has_code=has_code):
             return None
-        if variation.sightings == 1:
+        if variation.hits == 1:
             return RARE if start.logs <= MAX_UNUSED or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
         # Among the many lengths of a loop, such as an agent's episodes, one repeats by chance.
-        if not (start.is_light and len(start.forms) >= TRIES and find_loop(transcript)):
-            self._loan_s = max(self._loan_s, TRIES * (start.cost.record_s + start.cost.log_s))
-        if not self._has_funds() or (variation.failure and variation.sightings not in _RETRIES):
+        if not (start.is_light and len(start.forms) >= MIN_LOOP_FORMS and find_loop(transcript)):
+            self._extra_budget_s = max(
+                self._extra_budget_s, BUDGETED_RECORDINGS * (start.cost.record_s + start.cost.log_s)
+            )
+        if not self._has_budget() or (variation.failure and variation.hits not in _RETRIES):
             return variation.failure or RARE
         return None if variation.is_repeated or not variation.needs_constants else RARE
 
-    def _is_free(self, start: StepStartRecord, *, has_code: bool = False) -> bool:
-        """Return whether a new kind of step gets a program at first sight."""
-        if self._policy.may_resume:  # which gets symbols only after so many constant forms
-            return start.recordings <= TRIES and self.statistics.recordings < MAX_PROGRAMS
-        if start.recordings >= TRIES or sum(replay.uses <= 1 for replay in start.replays) >= MAX_UNUSED:
+    def _needs_no_repeat(self, start: StepStartRecord, *, has_code: bool = False) -> bool:
+        """Return whether a new kind of step gets a program at its first hit."""
+        if self._policy.may_resume:
+            return start.recordings <= MAX_CONSTANT_FORMS and self.statistics.recordings < MAX_PROGRAMS
+        if start.recordings >= MAX_EARLY_RECORDINGS or sum(replay.uses <= 1 for replay in start.replays) >= MAX_UNUSED:
             return False
-        return has_code or self.takes_all or (start.cost.record_s <= MAX_CHEAP_S and self._has_funds())
+        return has_code or self.takes_all or (start.cost.record_s <= MAX_CHEAP_S and self._has_budget())
 
-    def _has_funds(self) -> bool:
-        return self.gain_s + FREE_S + self._allowance_s + self._loan_s > 0 or self.takes_all
+    def _has_budget(self) -> bool:
+        return self.gain_s + BUDGET_S + self._earned_budget_s + self._extra_budget_s > 0 or self.takes_all
 
     def count_log(self, start: StepStartRecord, transcript: Transcript, *, is_typical: bool = False) -> None:
         """Pay for a log, complete or not. A part that ``is_typical``, such as a loop's round, stands for its step."""
         self.statistics.note_slow_step()
         calls = transcript.calls
         start.logs += 1
-        start.vain_logs += 1
-        if start.vain_logs > 2 * TRIES and self._policy.adapts:
-            start.misses = -min(2 ** (start.vain_logs - TRIES), MAX_SKIPPED_STEPS)
+        start.failed_logs += 1
+        if start.failed_logs > MAX_FAILED_LOGS and self._policy.adapts:
+            start.misses = -min(2 ** (start.failed_logs - MAX_FAILED_LOGS // 2), MAX_SKIPPED_STEPS)
         start.cost = StepCost.of(transcript)
         start.parameters = frozenset(id(slot.value) for slot in transcript.slots if slot.role is SlotRole.PARAMETER)
         start.used |= start.parameters
@@ -142,7 +160,8 @@ class RecordingPolicy:
         is_light = all(time_s < BORDER_S for call in calls for time_s, _ in call.estimates)
         start.is_light = (is_whole or is_typical) and is_light and self._policy.adapts
         self.gain_s -= start.cost.log_s
-        self._loan_s = max(self._loan_s, 2 * start.cost.log_s)  # the first step often differs from the second
+        # The first step often differs from the second.
+        self._extra_budget_s = max(self._extra_budget_s, 2 * start.cost.log_s)
         if (
             start.logs == 1
             and start.is_training
@@ -150,35 +169,35 @@ class RecordingPolicy:
             and not is_whole
             and start.cost.estimate_region_gain_s(1) > 0
         ):
-            self._lend_to_step(2 * TRIES * start.cost.log_s)
+            self._add_step_budget(BUDGETED_REGION_LOGS * start.cost.log_s)
 
-    def _lend_to_step(self, time_s: float) -> None:
-        """Let the regions of one step, such as its checkpointed layers, borrow together as a whole step would."""
+    def _add_step_budget(self, time_s: float) -> None:
+        """Add up the extra budgets of the regions of one step, such as its checkpointed layers."""
         step = self.statistics.native_steps + self.statistics.torch_steps.total()
-        self._step_loan_s = time_s + self._step_loan_s * (step == self._borrowing_step)
-        self._borrowing_step, self._loan_s = step, max(self._loan_s, self._step_loan_s)
+        self._step_budget_s = time_s + self._step_budget_s * (step == self._budgeted_step)
+        self._budgeted_step, self._extra_budget_s = step, max(self._extra_budget_s, self._step_budget_s)
 
     def count_torch(self, start: StepStartRecord, reason: Reason | None, waste: float = 0.0) -> None:
         """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening. An
         attempt to replay it has cost ``waste`` times what a replay gains.
         """
-        self._allowance_s += ALLOWANCE * start.cost.eager_s
+        self._earned_budget_s += BUDGET_SHARE * start.cost.eager_s
         if reason == THRESHOLD_LOOP and not start.replays:  # a solver stays one, and its logs are long
-            start.fail(reason, TRIES + 1)
-        elif reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
-            of_waiting = max(min(waste, 1) * self._policy.adapts, 1 / (2 * TRIES))
+            start.fail(reason, MAX_FAILURES + 1)
+        elif reason is not None and (start.skips or start.replays or (start.hits > 2 and reason != RARE)):
+            of_waiting = max(min(waste, 1) * self._policy.adapts, MIN_WAITING_WEIGHT)
             start.fail(reason, of_waiting if reason == RARE else 1)
 
-    def forgive(self, first: StepStartRecord, unseen_steps: int) -> None:
-        """Try steps again, after torch has computed so many of them without the follower."""
-        self._allowance_s += unseen_steps * ALLOWANCE * first.cost.eager_s
+    def end_rest(self, first: StepStartRecord, unseen_steps: int) -> None:
+        """Try steps again, after torch has computed ``unseen_steps`` without the follower."""
+        self._earned_budget_s += unseen_steps * BUDGET_SHARE * first.cost.eager_s
         if unseen_steps:
             first.loss_s, first.skips, first.misses = 0.0, 0, 0
 
     # -- rule 3 ----------------------------------------------------------------------------------------------------
 
     def pays_as_region(self, start: StepStartRecord, nodes: int) -> bool:
-        """Return whether the last log should become a region with so many autograd nodes."""
+        """Return whether the last log should become a region with this number of autograd nodes."""
         cost = start.cost
         # It may let the rest of its step be followed, and that is judged as a whole.
         is_trial = self._policy.may_resume or (start.is_training and not start.is_anywhere)
@@ -189,18 +208,18 @@ class RecordingPolicy:
         reason = start.small_sizes.get(start.size) if start.size else None
         if self._policy.may_resume:
             return reason and TOO_SMALL
-        if start.sightings in _RETRIES:
+        if start.hits in _RETRIES:
             start.small_sizes.clear()  # its later calls may have grown
         return None if start.replays else reason
 
     def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int) -> None:
-        """Note what the regions of a step have saved, and how many calls were intercepted in vain."""
+        """Note what the regions of a step have saved, and how many calls were intercepted only to be passed on."""
         if not (self._policy.may_resume or self.takes_all):
             first.loss_s = max(first.loss_s + passed_calls * CALL_S - saved_s, 0.0)
 
     def has_lost(self, first: StepStartRecord) -> bool:
         """Return whether the steps that begin with this region are left alone."""
-        if first.loss_s > MAX_LOSS_S and first.sightings in _RETRIES:
+        if first.loss_s > MAX_LOSS_S and first.hits in _RETRIES:
             first.loss_s = 0.0
         return first.loss_s > MAX_LOSS_S
 
@@ -208,10 +227,10 @@ class RecordingPolicy:
 
     def learn_loop(self, start: StepStartRecord, transcript: Transcript) -> bool:
         """Let a region have a few rounds of a loop, if steps keep differing and that pays; return whether it does."""
-        if start.new_forms < TRIES or (loop := find_loop(transcript)) is None:
+        if start.new_forms < MIN_LOOP_FORMS or (loop := find_loop(transcript)) is None:
             return False
         known = self.loop_heads.get(loop.head.func, {}).get(loop.head, 0)
-        if known == 1 or start.new_forms < TRIES + known:  # the loop may end in any round of a region
+        if known == 1 or start.new_forms < MIN_LOOP_FORMS + known:  # the loop may end in any round of a region
             return False
         cost = start.cost.scale(1 / loop.rounds)
         rounds = choose_rounds(cost) if loop.is_uniform and not known else 1
@@ -231,5 +250,5 @@ class RecordingPolicy:
     def count_rare_selection(self, site: Hashable, first: StepStartRecord) -> None:
         """Note that the mask at a line of code has selected too few values for a symbol."""
         self._rare_selections[site] += 1
-        if 2 * TRIES * self._rare_selections[site] >= first.sightings:
+        if self._rare_selections[site] >= RARE_MASK_SHARE * first.hits:
             self.rare_masks.add(site)

@@ -25,7 +25,7 @@ class IdleCalls:
         self._passes_at_call: int | None = None
 
     def add(self, site: Hashable) -> bool:
-        """Note that a step has begun there in vain; return whether later calls will begin none."""
+        """Note that a step has begun there and reached no backward pass; return whether later calls will begin none."""
         if site is None or site in self._mistaken or len(self.sites) + len(self._mistaken) >= MAX_SITES:
             return False
         self.sites.add(site)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from manyhands.engine.tape.policy.backoff import TRIES, Backoff
+from manyhands.engine.tape.policy.backoff import MAX_FAILURES, Backoff
 from manyhands.engine.tape.policy.idle_calls import MAX_SITES, IdleCalls
 
 
@@ -19,7 +19,7 @@ class SecondPasses:
     def goes_on(self, site: Hashable) -> bool:
         """Note a pass; return whether its step should go on."""
         if self._last and self._last[1] != IdleCalls.unseen_passes and len(self._attempts) < MAX_SITES:
-            self._attempts.setdefault(self._last[0], Backoff(debt=2 * TRIES))
+            self._attempts.setdefault(self._last[0], Backoff(failures=2 * MAX_FAILURES))
         self._last = site, IdleCalls.unseen_passes
         if (attempts := self._attempts.get(site)) is not None and attempts.skips:
             attempts.skips -= 1
@@ -27,5 +27,5 @@ class SecondPasses:
         return attempts is not None
 
     def revoke(self, site: Hashable) -> None:
-        """Let steps end there for ever longer, since one has gone on in vain."""
+        """Let steps end there for ever longer, since one has gone on although no second pass came."""
         self._attempts[site].fail(None)

@@ -35,13 +35,14 @@ class StepStartRecord(Backoff):
     small_sizes: dict[int, Reason] = field(default_factory=dict)
     #: What the steps that begin here have lost since they last gained.
     loss_s: float = 0.0
-    sightings: int = 0
-    #: How many models had been trained one after the other at its last sighting.
+    #: How often its first call has been made.
+    hits: int = 0
+    #: How many models had been trained one after the other at its last hit.
     generation: int = 0
     logs: int = 0
     recordings: int = 0
     #: The logs since its last program.
-    vain_logs: int = 0
+    failed_logs: int = 0
     #: How many of its last logs have had calls that were never seen before.
     new_forms: int = 0
     #: The functions whose numbers are inputs, and how many programs a changed float has outdated.

@@ -18,8 +18,9 @@ from manyhands.engine.tape.ir.calls import END_OF_CHECKPOINT, END_OF_STEP
 from manyhands.engine.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.match.variation import Symbols
-from manyhands.engine.tape.policy.backoff import MAX_SKIPPED_STEPS, TOO_SMALL, TRIES
+from manyhands.engine.tape.policy.backoff import MAX_FAILURES, MAX_SKIPPED_STEPS, TOO_SMALL
 from manyhands.engine.tape.policy.decisions import (
+    MAX_CONSTANT_FORMS,
     MAX_PROGRAMS,
     MAX_REMEMBERED,
     MAX_UNUSED,
@@ -150,7 +151,7 @@ class ProgramStore:
             if len(self._starts) > MAX_REMEMBERED:
                 self._starts = {key: start for key, start in self._starts.items() if start.replays}
             start = self._starts[key] = StepStartRecord(is_training=is_training, used=set(ids))
-        start.sightings += 1
+        start.hits += 1
         start.generation = self._generation
         return start
 
@@ -172,7 +173,7 @@ class ProgramStore:
             w.any_of(w.is_(w.fields(store, ProgramStore).newest, replay), is_large),
         )
         count = (
-            w.add(w.fields(start).sightings, 1),
+            w.add(w.fields(start).hits, 1),
             w.set_(w.fields(start).generation, w.fields(store, ProgramStore)._generation),
         )
         return w.all_of(*is_first, w.not_(trims), w.call(replay.fits, replay)), w.do(*count)
@@ -188,7 +189,7 @@ class ProgramStore:
             if replay.flaw:
                 self.drop(start, replay)
             elif replay.is_outdated():
-                start.debt += 1
+                start.failures += 1
                 self._drop_tables()
                 start.replays.remove(replay)
                 if isinstance(replay, TapeReplay):  # others would keep the old weights alive
@@ -205,8 +206,8 @@ class ProgramStore:
         """Drop the programs and the failures of a region whose calls will be others from now on."""
         self._drop_tables()
         start.replays.clear()
-        start.debt = start.skips = start.logs = start.recordings = start.new_forms = start.misses = 0
-        start.cost, start.vain_logs = StepCost(), 0
+        start.failures = start.skips = start.logs = start.recordings = start.new_forms = start.misses = 0
+        start.cost, start.failed_logs = StepCost(), 0
         start.cuts = {place: reason for place, reason in start.cuts.items() if reason != NEXT_ROUND}
 
     def make_way(self, start: StepStartRecord) -> None:
@@ -236,7 +237,9 @@ class ProgramStore:
         for old in similar:
             transcript.kept |= old.tape.transcript.kept
         # A program of constant sizes binds nothing, so an epoch's short last batch gets one of its own.
-        constant_forms = TRIES if self.policy.may_resume else 1 + any(replay.uses > 1 for replay in similar)
+        constant_forms = (
+            MAX_CONSTANT_FORMS if self.policy.may_resume else 1 + any(replay.uses > 1 for replay in similar)
+        )
         varies = len(variation.samples) > constant_forms and not variation.needs_constants
         has_complex = any(slot.base >= 0 and slot.value.dtype.is_complex for slot in transcript.slots)
         guesses = self.policy.adapts and start.cost.eager_s >= MIN_LONG_STEP_S and not (has_complex or start.is_light)
@@ -246,7 +249,7 @@ class ProgramStore:
             keeps_more = transcript.kept != old.tape.transcript.kept
             if keeps_more or (symbols and not old.tape.program.sizes and old.uses <= 1):
                 start.replays.remove(old)
-                start.debt += keeps_more
+                start.failures += keeps_more
         self._drop_tables()
         self._make_room()
         self._free_orphans(tape)
@@ -262,7 +265,7 @@ class ProgramStore:
         self.has_autocast |= transcript.has_autocast
         if isinstance(replay, RegionReplay) and self.policy.adapts:
             self._keep_gradient_memory()
-        start.misses = start.vain_logs = 0
+        start.misses = start.failed_logs = 0
         self._uses = replay.number = self._uses + 1
         replay.last_step = self._count_steps()
         return replay
@@ -350,7 +353,7 @@ class ProgramStore:
             start.replays.remove(replay)
         if replay.flaw:
             start.reason = replay.flaw
-            start.debt += TRIES
+            start.failures += MAX_FAILURES
             start.skips = MAX_SKIPPED_STEPS
 
     # -- outcomes --------------------------------------------------------------------------------------------------
