@@ -1,6 +1,6 @@
 # `make docs` stages the pages with docs/pages.py, then builds the site into site/.
 site_name: manyhands
-site_description: Train a PyTorch model with many workers, and know what it costs
+site_description: Make PyTorch scripts train faster, on one machine or on several
 docs_dir: build/docs
 site_dir: site
 use_directory_urls: false # so that it can be opened from the disk
@@ -29,7 +29,7 @@ nav:
       - Machines: [hosts.md, platforms.md, SECURITY.md]
       - Plans: [strategies.md, compression.md, partitions.md, predictions.md, studies.md]
   - Measurements: results.md
-  - Project: [design.md, CONTRIBUTING.md, CHANGELOG.md]
+  - Project: [design.md, design-engine.md, design-workers.md, design-hosts.md, CONTRIBUTING.md, CHANGELOG.md]
 
 extra_css: [site.css]
 

@@ -44,13 +44,7 @@ def accelerate(*objects: nn.Module | Optimizer, cuda_as_cpu: bool = False) -> Ac
     random numbers, changes a buffer or may raise an error executes the program up to there. Sizes that change become
     run-time values of one program. A step is recorded at the latest when it repeats, and a program is dropped
     after three mismatches with torch. ``torch.get_num_threads()`` threads split the batch; BatchNorm still sees all of
-    it. These have native kernels:
-
-    layers    linear, attention, 1d and 2d convolutions (also grouped, dilated, transposed), pooling, upsampling,
-              BatchNorm, LayerNorm, GroupNorm, embeddings, LSTM, GRU, RNN, dropout
-    formulas  arithmetic, activations, reductions, softmax, gather and scatter, the common losses, and their first and
-              higher derivatives
-    updates   ``SGD``, ``Adam``, ``AdamW``, ``RMSprop``, ``Adagrad``, ``Adadelta``, and ``clip_grad_norm_``
+    it. The manual's page on the engine lists the layers, formulas and optimizers that have native kernels.
 
     A custom ``autograd.Function`` that does more than compute, a gradient hook, activation checkpointing, packed
     sequences, a shape that depends on values or a result for a later backward pass divides a step into regions, which

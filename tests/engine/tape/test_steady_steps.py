@@ -464,13 +464,13 @@ def test_steps_with_errors_and_interrupts_leak_nothing(steps):
 
 
 def test_the_design_shows_the_tables_of_its_example():
-    if not (page := Path(__file__).parents[3] / "docs/design.md").exists():
+    if not (page := Path(__file__).parents[3] / "docs/design-engine.md").exists():
         pytest.skip("needs a clone")
     model = nn.Sequential(nn.Linear(20, 64), nn.Tanh(), nn.Linear(64, 3, bias=False))
     with mh.accelerate(model) as acceleration:
         F.cross_entropy(model(torch.randn(32, 20)), torch.randint(3, (32,))).backward()
         printed = acceleration.format_tables()
-    shown = page.read_text(encoding="utf-8").partition("### Tables")[2].split("```")[1].removeprefix("text")
+    shown = page.read_text(encoding="utf-8").partition("## Tables")[2].split("```")[1].removeprefix("text")
     assert [part for part in shown.split("…") if part.strip() not in printed] == []
 
 
