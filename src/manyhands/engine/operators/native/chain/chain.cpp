@@ -14,7 +14,7 @@ namespace {
 enum Kind { CONVOLUTION, POOLING, RELU, SIGMOID, TANH, GELU, DROPOUT, FLATTEN, LINEAR, BATCH_NORMALIZATION };
 struct LayerSpec {
     int32_t kind, weight, bias;  // indices into the table of parameters; −1: none
-    int32_t o[9];                // the layer's options, in the order of its constructor or `Options`
+    int32_t o[9];  // the layer's options, in the order of its constructor or `Options`
 };
 
 // Flattens feature maps to a vector in torch's order, channel by channel.
@@ -152,25 +152,33 @@ Parameter get_parameter(const int64_t (*table)[7], int i) {
 Layer *make_layer(const LayerSpec &s, const int64_t (*table)[7], int c, int h, int w, bool is_first) {
     const int32_t *o = s.o;
     switch (s.kind) {
-        case CONVOLUTION:
-            return new Convolution({o[0], o[1], o[2], o[3], o[4], o[5], o[6], o[7], o[8]},
-                                   get_parameter(table, s.weight), get_parameter(table, s.bias), c, h, w, is_first);
-        case POOLING: return new Pooling({o[0], o[1], o[2], o[3], o[4], o[5], o[6]}, c, h, w);
-        case RELU: return new Activation<Relu>(c, h, w);
-        case SIGMOID: return new Activation<Sigmoid>(c, h, w);
-        case TANH: return new Activation<Tanh>(c, h, w);
-        case GELU: return new Activation<Gelu>(c, h, w);
-        case DROPOUT: return new Dropout(c, h, w);
-        case FLATTEN: return new Flatten(c, h, w);
-        case BATCH_NORMALIZATION: {
-            float numbers[2];
-            memcpy(numbers, o + 3, sizeof numbers);
-            float *const mean = (float *)get_parameter(table, o[0]).value,
-                *const variance = (float *)get_parameter(table, o[1]).value;
-            return new BatchNormalization(get_parameter(table, s.weight), get_parameter(table, s.bias), mean, variance,
-                                          (int64_t *)get_parameter(table, o[2]).value, numbers[0], numbers[1], c, h, w);
-        }
-        case LINEAR: return new Linear(c, o[0], o[1], get_parameter(table, s.weight), get_parameter(table, s.bias));
+    case CONVOLUTION:
+        return new Convolution({o[0], o[1], o[2], o[3], o[4], o[5], o[6], o[7], o[8]}, get_parameter(table, s.weight),
+                               get_parameter(table, s.bias), c, h, w, is_first);
+    case POOLING:
+        return new Pooling({o[0], o[1], o[2], o[3], o[4], o[5], o[6]}, c, h, w);
+    case RELU:
+        return new Activation<Relu>(c, h, w);
+    case SIGMOID:
+        return new Activation<Sigmoid>(c, h, w);
+    case TANH:
+        return new Activation<Tanh>(c, h, w);
+    case GELU:
+        return new Activation<Gelu>(c, h, w);
+    case DROPOUT:
+        return new Dropout(c, h, w);
+    case FLATTEN:
+        return new Flatten(c, h, w);
+    case BATCH_NORMALIZATION: {
+        float numbers[2];
+        memcpy(numbers, o + 3, sizeof numbers);
+        float *const mean = (float *)get_parameter(table, o[0]).value, *const variance =
+                                                                           (float *)get_parameter(table, o[1]).value;
+        return new BatchNormalization(get_parameter(table, s.weight), get_parameter(table, s.bias), mean, variance,
+                                      (int64_t *)get_parameter(table, o[2]).value, numbers[0], numbers[1], c, h, w);
+    }
+    case LINEAR:
+        return new Linear(c, o[0], o[1], get_parameter(table, s.weight), get_parameter(table, s.bias));
     }
     return nullptr;
 }

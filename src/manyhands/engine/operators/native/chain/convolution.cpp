@@ -9,7 +9,7 @@ Convolution::Convolution(const Options &o, const Parameter &weight, const Parame
                          bool first)
     : o(o), weight(weight), bias(bias) {
     channels = o.channels, height = ((h + 2 * o.py - o.ky) / o.sy + 1) / o.pool,
-        width = ((w + 2 * o.px - o.kx) / o.sx + 1) / o.pool;
+    width = ((w + 2 * o.px - o.kx) / o.sx + 1) / o.pool;
     ci = first ? c : pad_to_vector(c), co = pad_to_vector(channels);
     int rows = 0, columns = 0;
     if (o.ky == o.kx && (o.ky == 3 || o.ky == 5) && o.sy == 1 && o.sx == 1 && ci % W == 0) {
@@ -41,14 +41,13 @@ Convolution::Convolution(const Options &o, const Parameter &weight, const Parame
         const size_t products = read_side * read_side;
         wf.resize(products * ci * co), U.resize(products * ci * co), across.resize(read_side * in.row);
         V.resize(products * tile_rows * tiles_x * ci), M.resize(products * tile_rows * tiles_x * co);
-    } else
-        wf.resize((size_t)o.ky * o.kx * ci * co);
+    } else wf.resize((size_t)o.ky * o.kx * ci * co);
     const int Q = height * width;
     by_channel.resize((size_t)co * (Q + 8)), inputs.resize((size_t)co * (Q + 8)), in_channel.resize(co);
     by_pixel.resize((size_t)Q * (co + 8)), weights.resize((size_t)Q * (co + 8)), in_pixel.resize(Q);
     from.resize(Q + 8), to.resize(Q + 8);
     for_weights = GatherTiles(o.ky, dw_row / W),
-        for_inputs = GatherTiles(o.ky + frame_y, pad_to_vector((o.kx + frame_x) * ci) / W);
+    for_inputs = GatherTiles(o.ky + frame_y, pad_to_vector((o.kx + frame_x) * ci) / W);
 }
 
 void Convolution::reserve(int samples) {
@@ -66,14 +65,17 @@ template <int T, int K> void Convolution::transform_weights() {
             v half[K][T];
             for (int ky = 0; ky < K; ky++) {
                 v g[K];
-                UNROLL for (int kx = 0; kx < K; kx++) g[kx] = load(w + ky * wb_row + kx * ci);
+                UNROLL for (int kx = 0; kx < K; kx++)
+                    g[kx] = load(w + ky * wb_row + kx * ci);
                 winograd_weights<T, K>(g, half[ky]);
             }
             for (int s = 0; s < T; s++) {
                 v g[K], u[T];
-                UNROLL for (int ky = 0; ky < K; ky++) g[ky] = half[ky][s];
+                UNROLL for (int ky = 0; ky < K; ky++)
+                    g[ky] = half[ky][s];
                 winograd_weights<T, K>(g, u);
-                UNROLL for (int t = 0; t < T; t++) store(&U[((size_t)(t * T + s) * co + out) * ci + i], u[t]);
+                UNROLL for (int t = 0; t < T; t++)
+                    store(&U[((size_t)(t * T + s) * co + out) * ci + i], u[t]);
             }
         }
     for (size_t f = 0; f < T * T; f++) transpose(co, ci, &U[f * co * ci], ci, &wf[f * co * ci], co);
@@ -142,8 +144,8 @@ INLINE void emit(const float *bias, bool pool, bool has_relu, v (&sums)[P][n], f
             store(out + i * W, has_relu ? relu(best) : best);
             const bytes narrow = __builtin_convertvector(which, bytes);
             memcpy(win + i * W, &narrow, sizeof narrow);
-        } else
-            UNROLL for (int p = 0; p < P; p++) {
+        } else UNROLL
+            for (int p = 0; p < P; p++) {
                 const v a = sums[p][i] + b;
                 store(out + p * depth + i * W, has_relu ? relu(a) : a);
             }
@@ -158,7 +160,8 @@ inline __attribute__((always_inline)) void Convolution::tile(const float *x, int
     const float *src = x + o.pool * (oy * below + ox * right), *k = &wf[(size_t)ch * o.ky * o.kx * ci];
     const int taps = T ? T : o.kx * ci;
     int at[P];
-    UNROLL for (int p = 0; p < P; p++) at[p] = o.pool == 2 ? p % 2 * right + p / 2 * below : p * right;
+    UNROLL for (int p = 0; p < P; p++)
+        at[p] = o.pool == 2 ? p % 2 * right + p / 2 * below : p * right;
     for (int ky = 0; ky < o.ky; ky++, src += in.row) {
         const auto add = [&](int t) __attribute__((always_inline)) {
             v kk[n];
@@ -168,14 +171,16 @@ inline __attribute__((always_inline)) void Convolution::tile(const float *x, int
             }
             UNROLL for (int p = 0; p < P; p++) {
                 const v b = all(src[t + at[p]]);
-                UNROLL for (int i = 0; i < n; i++) acc[p][i] += b * kk[i];
+                UNROLL for (int i = 0; i < n; i++)
+                    acc[p][i] += b * kk[i];
             }
             k += n * W;
         };
         if constexpr (T > 0) {
-            UNROLL for (int t = 0; t < T; t++) add(t);
-        } else
-            NO_UNROLL for (int t = 0; t < taps; t++) add(t);
+            UNROLL for (int t = 0; t < T; t++)
+                add(t);
+        } else NO_UNROLL
+            for (int t = 0; t < taps; t++) add(t);
     }
     emit<n, P>(&biases[ch], o.pool == 2, o.relu, acc, y + out.at(oy, ox) + ch, co, win + (oy * width + ox) * co + ch);
 }
@@ -203,22 +208,31 @@ template <int T, int m> void Convolution::winograd(const float *x, float *y, uin
             const float *src = x + (first + i) * m * in.row;
             for (int at = 0; at < (tiles_x * m + o.kx - 1) * ci; at += W) {
                 v d[T], z[T];
-                UNROLL for (int t = 0; t < T; t++) d[t] = load(src + t * in.row + at);
+                UNROLL for (int t = 0; t < T; t++)
+                    d[t] = load(src + t * in.row + at);
                 winograd_in(d, z);
-                UNROLL for (int t = 0; t < T; t++) store(&across[t * in.row + at], z[t]);
+                UNROLL for (int t = 0; t < T; t++)
+                    store(&across[t * in.row + at], z[t]);
             }
             for (int t = 0; t < T; t++)
                 for (int j = 0; j < tiles_x; j++)
                     for (int ch = 0; ch < ci; ch += W) {
                         v d[T], z[T];
-                        UNROLL for (int s = 0; s < T; s++) d[s] = load(&across[t * in.row + (m * j + s) * ci + ch]);
+                        UNROLL for (int s = 0; s < T; s++)
+                            d[s] = load(&across[t * in.row + (m * j + s) * ci + ch]);
                         winograd_in(d, z);
                         UNROLL for (int s = 0; s < T; s++)
                             store(&V[((t * T + s) * tiles + i * tiles_x + j) * ci + ch], z[s]);
                     }
         }
         for (int f = 0; f < T * T; f++)
-            multiply({tiles, co, ci, {&V[f * tiles * ci], ci, 1}, {&wf[(size_t)f * ci * co], co, 1}, &M[f * tiles * co], co});
+            multiply({tiles,
+                      co,
+                      ci,
+                      {&V[f * tiles * ci], ci, 1},
+                      {&wf[(size_t)f * ci * co], co, 1},
+                      &M[f * tiles * co],
+                      co});
         for (int i = 0; i < rows; i++)
             for (int j = 0; j < tiles_x; j++)
                 for (int ch = 0; ch < co; ch += W) {
@@ -228,24 +242,31 @@ template <int T, int m> void Convolution::winograd(const float *x, float *y, uin
                         UNROLL for (int t = 0; t < T; t++)
                             a[t] = load(&M[((t * T + s) * tiles + i * tiles_x + j) * co + ch]);
                         winograd_out(a, b);
-                        UNROLL for (int k = 0; k < m; k++) half[k][s] = b[k];
+                        UNROLL for (int k = 0; k < m; k++)
+                            half[k][s] = b[k];
                     }
-                    UNROLL for (int k = 0; k < m; k++) winograd_out(half[k], z[k]);
+                    UNROLL for (int k = 0; k < m; k++)
+                        winograd_out(half[k], z[k]);
                     const int oy = (first + i) * m / o.pool, ox = j * m / o.pool;
                     if (o.pool == 2) {
-                        UNROLL for (int a = 0; a < m / 2; a++) UNROLL for (int b = 0; b < m / 2; b++) {
-                            v four[4][1] = {{z[2 * a][2 * b]}, {z[2 * a][2 * b + 1]}, {z[2 * a + 1][2 * b]},
-                                            {z[2 * a + 1][2 * b + 1]}};
-                            if (oy + a < height && ox + b < width)
-                                emit<1, 4>(&biases[ch], true, o.relu, four, y + out.at(oy + a, ox + b) + ch, co,
-                                           win + ((oy + a) * width + ox + b) * co + ch);
-                        }
-                    } else
-                        UNROLL for (int a = 0; a < m; a++) UNROLL for (int b = 0; b < m; b++) {
-                            v one[1][1] = {{z[a][b]}};
-                            if (oy + a < height && ox + b < width)
-                                emit<1, 1>(&biases[ch], false, o.relu, one, y + out.at(oy + a, ox + b) + ch, co, win);
-                        }
+                        UNROLL for (int a = 0; a < m / 2; a++) UNROLL
+                            for (int b = 0; b < m / 2; b++) {
+                                v four[4][1] = {{z[2 * a][2 * b]},
+                                                {z[2 * a][2 * b + 1]},
+                                                {z[2 * a + 1][2 * b]},
+                                                {z[2 * a + 1][2 * b + 1]}};
+                                if (oy + a < height && ox + b < width)
+                                    emit<1, 4>(&biases[ch], true, o.relu, four, y + out.at(oy + a, ox + b) + ch, co,
+                                               win + ((oy + a) * width + ox + b) * co + ch);
+                            }
+                    } else UNROLL
+                        for (int a = 0; a < m; a++) UNROLL
+                            for (int b = 0; b < m; b++) {
+                                v one[1][1] = {{z[a][b]}};
+                                if (oy + a < height && ox + b < width)
+                                    emit<1, 1>(&biases[ch], false, o.relu, one, y + out.at(oy + a, ox + b) + ch, co,
+                                               win);
+                            }
                 }
     }
 }
@@ -254,11 +275,16 @@ void Convolution::forward(const float *x, float *y, int s) {
     uint8_t *win = &argmax[(size_t)s * height * width * co];
     if (tile_side) return (this->*by_tiles)(x, y, win);
     switch (o.kx * ci) {  // common in first layers: images of one or three channels
-        case 3: return direct<3>(x, y, win);
-        case 5: return direct<5>(x, y, win);
-        case 9: return direct<9>(x, y, win);
-        case 15: return direct<15>(x, y, win);
-        default: return direct<0>(x, y, win);
+    case 3:
+        return direct<3>(x, y, win);
+    case 5:
+        return direct<5>(x, y, win);
+    case 9:
+        return direct<9>(x, y, win);
+    case 15:
+        return direct<15>(x, y, win);
+    default:
+        return direct<0>(x, y, win);
     }
 }
 
@@ -288,8 +314,8 @@ void Convolution::list_nonzero_gradients(const float *y, const float *dy, const 
                 }
                 if (for_pixels) {
                     const int at = (q + j) * pixel_slot + in_pixel[q + j];
-                    in_pixel[q + j] += compress(g[j], offset - (p & 1) * less_x - (p >> 1) * less_y, &by_pixel[at],
-                                                &weights[at]);
+                    in_pixel[q + j] +=
+                        compress(g[j], offset - (p & 1) * less_x - (p >> 1) * less_y, &by_pixel[at], &weights[at]);
                 }
             }
             transpose(g);

@@ -1,6 +1,7 @@
 // A convolution fused with a following 2×2 max-pooling and ReLU.
 //
-//   forward    direct, or by Winograd's tiles (`chain/winograd.h`) for 3×3 and 5×5 kernels; tiles hold whole pooling windows,
+//   forward    direct, or by Winograd's tiles (`chain/winograd.h`) for 3×3 and 5×5 kernels; tiles hold whole pooling
+//   windows,
 //              so only pooled values are ever written
 //   backward   over lists of the nonzero gradients. After max-pooling and ReLU that is at most one in four, and
 //              both products, for weights and for inputs, visit only those

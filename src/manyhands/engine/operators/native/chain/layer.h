@@ -12,7 +12,7 @@ struct MapLayout {
                         int columns = 0) {
         MapLayout m{channels, depth, height, width, top, left, 0, 0};
         rows = rows > height + 2 * top ? rows : height + 2 * top,
-            columns = columns > width + 2 * left ? columns : width + 2 * left;
+        columns = columns > width + 2 * left ? columns : width + 2 * left;
         m.row = columns * depth, m.size = pad_to_vector(rows * m.row + 2 * W);
         return m;
     }
@@ -29,18 +29,18 @@ struct Parameter {
 };
 
 struct Layer : Allocated {
-    MapLayout in, out;            // `out` is laid out as the next layer wants its input
+    MapLayout in, out;  // `out` is laid out as the next layer wants its input
     int channels, height, width;  // of the output
 
     virtual void reserve(int) {}  // allocates for groups of this many samples; `out` is set by now
-    virtual void begin() {}       // reads the weights at the start of a step
+    virtual void begin() {}  // reads the weights at the start of a step
     // s is the sample's index in its group. Frames must stay zero, and padding channels finite.
     virtual void forward(const float *x, float *y, int s) = 0;
     // dx has the layout of `in` and dy that of `out`; their frames are ignored. dx is null if it is not needed.
     virtual void backward(const float *x, const float *y, float *dy, float *dx, int s) = 0;
-    virtual void end(bool) {}                           // writes the gradients, or accumulates them
-    virtual size_t random_count() const { return 0; }   // random numbers for each sample
-    const float *random_numbers = nullptr;              // of the group's first sample
+    virtual void end(bool) {}  // writes the gradients, or accumulates them
+    virtual size_t random_count() const { return 0; }  // random numbers for each sample
+    const float *random_numbers = nullptr;  // of the group's first sample
     virtual bool is_supported() const { return true; }  // whether the kernels support its sizes
     virtual bool is_trainable() const { return false; }
     virtual struct BatchedLayer *as_batched() { return nullptr; }

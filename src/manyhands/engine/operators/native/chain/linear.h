@@ -1,8 +1,8 @@
 // A linear layer, fused with a following ReLU. It takes a group of samples at once and uses torch's weights in place.
 #pragma once
 #include "chain/layer.h"
-#include "matmul/product.h"
 #include "chain/sparse.h"
+#include "matmul/product.h"
 
 struct Linear final : BatchedLayer {
     const int inputs, outputs;
@@ -39,8 +39,7 @@ struct Linear final : BatchedLayer {
                 for (int i = 0; i < outputs; i++) y[s * ldy + i] = bias.value ? bias.value[i] : 0;
             sparse.read(m, x, ldx);
             sparse.forward(m, y, ldy);
-        } else
-            multiply({m, outputs, inputs, {x, Int(ldx), 1}, {weight.value, 1, inputs}, y, ldy, bias.value});
+        } else multiply({m, outputs, inputs, {x, Int(ldx), 1}, {weight.value, 1, inputs}, y, ldy, bias.value});
         if (has_relu)
             for (int s = 0; s < m; s++)
                 for (int i = 0; i < outputs; i += W) store(y + s * ldy + i, relu(load(y + s * ldy + i)));
@@ -54,7 +53,8 @@ struct Linear final : BatchedLayer {
         if (weight.gradient) {
             if (uses_sparse) sparse.backward(m, dy, ldy);
             else {
-                const MatrixProduct product{outputs, inputs, m, {dy, 1, ldy}, {x, Int(ldx), 1}, weight.gradient, inputs};
+                const MatrixProduct product{outputs,          inputs,          m,     {dy, 1, ldy},
+                                            {x, Int(ldx), 1}, weight.gradient, inputs};
                 multiply(add || weight.is_tied ? accumulate(product) : product);
             }
         }

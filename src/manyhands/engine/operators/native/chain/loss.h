@@ -6,7 +6,8 @@ enum Loss { CROSS_ENTROPY, SQUARED_ERROR };
 
 INLINE v lanes_below(int n, v x, float other) {  // x in the first n lanes, `other` in the rest
     vi lane;
-    UNROLL for (int i = 0; i < W; i++) lane[i] = i;
+    UNROLL for (int i = 0; i < W; i++)
+        lane[i] = i;
     return lane < alli(n) ? x : all(other);
 }
 INLINE float max_lane(v x) {

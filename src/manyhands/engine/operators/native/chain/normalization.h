@@ -9,7 +9,7 @@
 struct BatchNormalization final : BatchedLayer {
     const Parameter weight, bias;
     float *const mean, *const variance;  // running statistics; null if they are not tracked
-    int64_t *const batch_count;          // num_batches_tracked
+    int64_t *const batch_count;  // num_batches_tracked
     const float momentum, epsilon;
     Array<float> center, scale, slope, part;  // μ, 1 / √(σ² + ε), and that times γ
     Array<double> total;
@@ -17,7 +17,7 @@ struct BatchNormalization final : BatchedLayer {
     BatchNormalization(const Parameter &weight, const Parameter &bias, float *mean, float *variance,
                        int64_t *batch_count, float momentum, float epsilon, int c, int h, int w)
         : weight(weight), bias(bias), mean(mean), variance(variance), batch_count(batch_count), momentum(momentum),
-            epsilon(epsilon) {
+          epsilon(epsilon) {
         channels = c, height = h, width = w, in = MapLayout::of(c, h, w, pad_to_vector(c));
         center.resize(in.depth), scale.resize(in.depth), slope.resize(in.depth), part.resize(2 * in.depth),
             total.resize(2 * in.depth);
@@ -72,7 +72,7 @@ struct BatchNormalization final : BatchedLayer {
         sum_up(m, 2 * in.depth, [&](int s) {
             each([&](int from, int to, int c) {
                 const v d = load(dy + (size_t)s * out.size + to),
-                    unit = (load(x + s * ldx + from) - load(center + c)) * load(scale + c);
+                        unit = (load(x + s * ldx + from) - load(center + c)) * load(scale + c);
                 store(part + c, load(part + c) + d);
                 store(part + in.depth + c, load(part + in.depth + c) + d * unit);
             });
@@ -89,8 +89,8 @@ struct BatchNormalization final : BatchedLayer {
         for (int s = 0; s < m; s++)
             each([&](int from, int to, int c) {
                 const v unit = (load(x + s * ldx + from) - load(center + c)) * load(scale + c);
-                const v inner = load(dy + (size_t)s * out.size + to) - load(part + c) -
-                    unit * load(part + in.depth + c);
+                const v inner =
+                    load(dy + (size_t)s * out.size + to) - load(part + c) - unit * load(part + in.depth + c);
                 store(dx + (size_t)s * in.size + from, inner * load(slope + c));
             });
     }

@@ -5,27 +5,29 @@
 // to[offset[e] … + N·W) += g[e] · d
 template <int N> KERNEL void scatter(int n, const int32_t *offset, const float *g, const float *d, float *to) {
     v held[N];
-    UNROLL for (int k = 0; k < N; k++) held[k] = load(d + k * W);
+    UNROLL for (int k = 0; k < N; k++)
+        held[k] = load(d + k * W);
     NO_UNROLL for (int e = 0; e < n; e++) {
         float *at = to + offset[e];
         const v a = all(g[e]);
-        UNROLL for (int k = 0; k < N; k++) store(at + k * W, load(at + k * W) + a * held[k]);
+        UNROLL for (int k = 0; k < N; k++)
+            store(at + k * W, load(at + k * W) + a * held[k]);
     }
 }
 typedef void Scatter(int, const int32_t *, const float *, const float *, float *);
 
 struct SparseProduct {
     static constexpr float MAX_DENSITY = 0.35f;  // highest density at which the sparse kernel is faster
-    static constexpr int MIN_OUTPUTS = 24;       // with fewer outputs, the index lists cost more than they save
-    static constexpr int PROBED_SAMPLES = 4;     // samples from which a batch's density is estimated
+    static constexpr int MIN_OUTPUTS = 24;  // with fewer outputs, the index lists cost more than they save
+    static constexpr int PROBED_SAMPLES = 4;  // samples from which a batch's density is estimated
 
     static constexpr int L1_BUDGET_B = 20000;  // bytes of weights or gradients that stay in the L1 cache
 
     int inputs = 0, outputs = 0, slot = 0;
-    int block = 0, blocks = 0;      // inputs whose weights are used together, and the number of such blocks
+    int block = 0, blocks = 0;  // inputs whose weights are used together, and the number of such blocks
     Array<float> weight, gradient;  // transposed: one row for each input
-    Array<float> numbers;           // each sample's nonzero inputs
-    Array<int32_t> offsets, ends;   // ends: the block boundaries in each sample's list
+    Array<float> numbers;  // each sample's nonzero inputs
+    Array<int32_t> offsets, ends;  // ends: the block boundaries in each sample's list
     GatherTiles tiles;
 
     static bool is_faster(const float *x, int samples, int inputs, int outputs) {
@@ -79,9 +81,9 @@ struct SparseProduct {
         });
     }
     void backward(int m, const float *dy, size_t ldy) {
-        static Scatter *const kernels[MAX_ACCUMULATORS + 1] =
-            {nullptr, scatter<1>, scatter<2>, scatter<3>, scatter<4>, scatter<5>, scatter<6>, scatter<7>,
-                                              scatter<8>, scatter<9>, scatter<10>, scatter<11>, scatter<12>};
+        static Scatter *const kernels[MAX_ACCUMULATORS + 1] = {
+            nullptr,    scatter<1>, scatter<2>, scatter<3>,  scatter<4>,  scatter<5>, scatter<6>,
+            scatter<7>, scatter<8>, scatter<9>, scatter<10>, scatter<11>, scatter<12>};
         each(m, [&](int s, int i, int n, size_t at) {
             const int k = tiles.items[i].vector, next = i + 1 < tiles.count ? tiles.items[i + 1].vector : slot / W;
             kernels[next - k](n, &offsets[at], &numbers[at], dy + s * ldy + k * W, gradient + k * W);

@@ -10,7 +10,7 @@ namespace {
 
 template <int K, int S> struct Channelwise : Job {
     static constexpr int BLOCK = 4, PADDING = K / 2;
-    static constexpr Index BLOCKS_PER_SUM = 256;      // the weights' gradient is summed in two levels, for accuracy
+    static constexpr Index BLOCKS_PER_SUM = 256;  // the weights' gradient is summed in two levels, for accuracy
     static constexpr Index PREFETCH_DISTANCE = 2048;  // in floats
 
     // A row of the source, and the weights that join it with the target's row.
@@ -55,7 +55,8 @@ template <int K, int S> struct Channelwise : Job {
         const Index source_step = source.column, target_step = target.column, tap_step = pitch, channels = count;
         const Row *const begin = rows, *const end = rows + row_count;
         unsigned inside = 0;
-        UNROLL for (int j = 0; j < COLUMNS; j++) inside |= unsigned(uint64_t(left + j) < uint64_t(source.width)) << j;
+        UNROLL for (int j = 0; j < COLUMNS; j++)
+            inside |= unsigned(uint64_t(left + j) < uint64_t(source.width)) << j;
         const auto compute_vector = LAMBDA(Index c, int lanes) {
             UNROLL for (int i = 0; i < BLOCK * W; i += LINE)
                 __builtin_prefetch(to + PREFETCH_DISTANCE + c * BLOCK + i, 0, 2);
@@ -70,7 +71,8 @@ template <int K, int S> struct Channelwise : Job {
                 float *const filter = row->weights + c;
                 const Index corner = left * source_step + c;
                 v w[K];
-                UNROLL for (int tap = 0; tap < K; tap++) w[tap] = load(filter + tap * tap_step);
+                UNROLL for (int tap = 0; tap < K; tap++)
+                    w[tap] = load(filter + tap * tap_step);
                 UNROLL for (int j = 0; j < COLUMNS; j++) {
                     if (!IS_INSIDE && !(inside >> j & 1)) continue;
                     v value = load(row->source + (corner + j * source_step), lanes);
@@ -82,14 +84,15 @@ template <int K, int S> struct Channelwise : Job {
                         else w[tap] += value * sums[i];
                     }
                 }
-                if (P == WEIGHT_GRADIENT)
-                    UNROLL for (int tap = 0; tap < K; tap++) store(filter + tap * tap_step, w[tap]);
+                if (P == WEIGHT_GRADIENT) UNROLL
+                    for (int tap = 0; tap < K; tap++) store(filter + tap * tap_step, w[tap]);
             }
             UNROLL for (int i = 0; i < BLOCK; i++)
                 if (P != WEIGHT_GRADIENT && (IS_INSIDE || i < width)) store(to + i * target_step + c, sums[i], lanes);
         };
         Index c = 0;
-        NO_UNROLL for (; c + W <= channels; c += W) compute_vector(c, W);
+        NO_UNROLL for (; c + W <= channels; c += W)
+            compute_vector(c, W);
         if (c < channels) compute_vector(c, int(channels - c) & (W - 1));
     }
 

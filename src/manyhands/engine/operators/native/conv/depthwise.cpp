@@ -10,8 +10,8 @@ namespace conv2d {
 namespace {
 
 struct Strip {
-    float *input, *output;        // at the first step; `input` is under the middle tap
-    Index inputs, outputs;        // steps
+    float *input, *output;  // at the first step; `input` is under the middle tap
+    Index inputs, outputs;  // steps
     Index input_step, output_step;
     Index before, after, beside;  // offsets across the strip: of the outer taps, and of the next output
     Index input_ahead, output_ahead;  // what is fetched meanwhile begins at these offsets
@@ -45,13 +45,15 @@ template <int S, bool LAST> struct Walk {
     INLINE v8 gradient(const Strip &s, Index i) { return masked(load8(s.output + i * s.output_step), s.masks[1]); }
     INLINE void fetch(const Strip &s, Index step) {
         __builtin_prefetch(s.output + s.output_ahead + 8 * step);
-        UNROLL for (int i = 0; i < S; i++) __builtin_prefetch(s.input + s.input_ahead + 8 * S * S * step + i * LINE);
+        UNROLL for (int i = 0; i < S; i++)
+            __builtin_prefetch(s.input + s.input_ahead + 8 * S * S * step + i * LINE);
     }
 
     KERNEL void forward(const Strip &strip, const v8 *weights, v8 bias) {
         const Strip s = strip;
         v8 w[9], sum = bias, next = bias;
-        UNROLL for (int i = 0; i < 9; i++) w[i] = weights[i];
+        UNROLL for (int i = 0; i < 9; i++)
+            w[i] = weights[i];
         if (S == 1) sum = taps(s, 0).added_to(bias, w + 3), next = taps(s, 0).added_to(bias, w);
         const Index whole = S == 1 ? s.inputs - 1 : s.inputs / 2;
         NO_UNROLL for (Index i = 0; i < whole; i++) {
@@ -79,9 +81,11 @@ template <int S, bool LAST> struct Walk {
             }
             previous = current, current = next;
         };
-        NO_UNROLL for (Index i = 0; i + 1 < s.outputs; i++) fetch(s, i), add(i, gradient(s, i + 1), true);
+        NO_UNROLL for (Index i = 0; i + 1 < s.outputs; i++)
+            fetch(s, i), add(i, gradient(s, i + 1), true);
         add(s.outputs - 1, v8{}, s.inputs % 2 == 0);
-        UNROLL for (int i = 0; i < 9; i++) totals[i] += sums[i];
+        UNROLL for (int i = 0; i < 9; i++)
+            totals[i] += sums[i];
     }
 
     // The gradient of the inputs for stride 2: four outputs give a square of four inputs.
@@ -113,7 +117,7 @@ template <int S, bool LAST> struct Walk {
 };
 
 template <int S> struct Depthwise : Job {
-    static constexpr Index MARGIN = 32;                   // strips in NCHW reach less than this beyond their plane
+    static constexpr Index MARGIN = 32;  // strips in NCHW reach less than this beyond their plane
     static constexpr Index MIN_PREFETCH_DISTANCE = 1024;  // a prefetch over fewer floats comes too late
     Index input_plane, output_plane, strips;
     bool is_flipped = false;
@@ -150,8 +154,17 @@ template <int S> struct Depthwise : Job {
         if (copied && pass != INPUT_GRADIENT) std::copy_n(input, input_plane, in);
         if (copied && pass != FORWARD) std::copy_n(output, output_plane, out);
         for (Index i = strips - 1, done = 0; i >= 0; i--, done += 8 * y.output) {
-            const Strip strip = {in + 8 * S * i, out + 8 * i, y.input, y.output, x.input, x.output, -1, 1, 1,
-                                 ahead * input_plane + S * S * done - 8 * S * i, ahead * output_plane + done - 8 * i,
+            const Strip strip = {in + 8 * S * i,
+                                 out + 8 * i,
+                                 y.input,
+                                 y.output,
+                                 x.input,
+                                 x.output,
+                                 -1,
+                                 1,
+                                 1,
+                                 ahead * input_plane + S * S * done - 8 * S * i,
+                                 ahead * output_plane + done - 8 * i,
                                  masks + 4 * i};
             Walk<S, false>::run(pass, strip, weights, start);
         }
@@ -197,8 +210,18 @@ template <int S> struct Depthwise : Job {
             const Index n = row / y.output, i = row % y.output;
             vi8 exist[4];
             mask_at(alli8(i), exist);
-            Strip strip = {nullptr, nullptr, x.input, x.output, groups, groups, exist[0][0] ? -source.row : 0,
-                           exist[2][0] ? source.row : 0, exist[3][0] ? target.row : 0, 0, 0, exist};
+            Strip strip = {nullptr,
+                           nullptr,
+                           x.input,
+                           x.output,
+                           groups,
+                           groups,
+                           exist[0][0] ? -source.row : 0,
+                           exist[2][0] ? source.row : 0,
+                           exist[3][0] ? target.row : 0,
+                           0,
+                           0,
+                           exist};
             for (Index c = first; c < last; c += 8) {
                 strip.input = source.data + source.at(n, S * i, 0) + c;
                 strip.output = target.data + target.at(n, i, 0) + c;

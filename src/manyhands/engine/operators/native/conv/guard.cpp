@@ -55,7 +55,8 @@ class WindowSearch {
             }
         else
             for (Index c = 0; c < channels; c++)
-                for (Index j = 0; j < count; j++) to[j] += source[c * strides.channel + j * strides.column] * factors[c];
+                for (Index j = 0; j < count; j++)
+                    to[j] += source[c * strides.channel + j * strides.column] * factors[c];
         int others = 0;
         for (Index j = 0; j < count; j++) others |= !(to[j] - to[j] == 0);
         for (Index k = 0; k < x.kernel; k++)
@@ -104,8 +105,8 @@ class WindowSearch {
     WindowSearch(const Plan &plan, bool finds_ties)
         : y(get_windows(plan.y, plan.pass)), x(get_windows(plan.x, plan.pass)),
           strides(plan.pass == FORWARD ? plan.input_strides : plan.output_strides),
-          channels(plan.pass == FORWARD ? plan.inputs : plan.outputs),
-          width((x.output - 1) * x.stride + x.reach() + 1), finds_ties(finds_ties) {
+          channels(plan.pass == FORWARD ? plan.inputs : plan.outputs), width((x.output - 1) * x.stride + x.reach() + 1),
+          finds_ties(finds_ties) {
         allocate({(char *)thread_scratch(allocate({nullptr}) / sizeof(float))});
         std::fill_n(table, 1 << TABLE_BITS, 0);
         for (Index c = 0; c < channels; c++) factors[c] = 0.5f + float(uint32_t(c * c * ROW_FACTOR >> 41)) / (1 << 24);
@@ -156,8 +157,8 @@ static void run_guarded(void (*winograd)(Thread, const Word *), Thread thread, c
     mh_op_conv2d_implicit_gemm(thread, plain);
 }
 
-#define EXPORT_GUARDED(name) \
-    RAW_INSTRUCTION(name);   \
+#define EXPORT_GUARDED(name)                                                                                           \
+    RAW_INSTRUCTION(name);                                                                                             \
     RAW_INSTRUCTION(name##_guarded) { run_guarded(mh_op_##name, thread, words); }
 
 EXPORT_GUARDED(conv2d_winograd_2_3)

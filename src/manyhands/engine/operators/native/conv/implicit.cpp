@@ -95,8 +95,8 @@ template <bool DEPTHWISE> struct Implicit : Job {
         const Index across = min(x.stride, box_width);
         for (Index f = 0, pixel = 0, k = 0; f < phase_count; f++) {
             const Index top = f / across, left = f % across;
-            const Box grid = {0, 0, 0, box.images, ceil_div(box.height - top, y.stride),
-                              ceil_div(box.width - left, x.stride)};
+            const Box grid = {
+                0, 0, 0, box.images, ceil_div(box.height - top, y.stride), ceil_div(box.width - left, x.stride)};
             grid.each([&](Index, Index n, Index row, Index column) {
                 pixels[pixel] = window.at(n, row, column) * pitch;
                 places[pixel++] = get_place(box, n, top + row * y.stride, left + column * x.stride);
@@ -167,8 +167,16 @@ template <bool DEPTHWISE> struct Implicit : Job {
             const Index lines = ceil_div(next.count(), filters.taps);
             for (Index tap = 0, i = 0; tap < filters.taps; i += phases[tap++].pixels) {
                 next.fetch(lines);
-                multiply({panel_width, staged, {pixels + i, phases[tap].pixels}, channels, piece + tap * panel_width,
-                          results, nullptr, places + i, stride}, ahead);
+                multiply({panel_width,
+                          staged,
+                          {pixels + i, phases[tap].pixels},
+                          channels,
+                          piece + tap * panel_width,
+                          results,
+                          nullptr,
+                          places + i,
+                          stride},
+                         ahead);
             }
         }
     }
@@ -178,8 +186,15 @@ template <bool DEPTHWISE> struct Implicit : Job {
         for (Index tap = 0, i = 0; tap < filters.taps; tap++)
             for (Index end = i + phases[tap].pixels, length; i < end; i += length) {
                 for (length = 1; i + length < end && places[i + length] == places[i] + length * panel_width;) length++;
-                multiply_in_pieces({panel_width, staged, {depths, sources}, {pixels + i, length}, results + places[i],
-                                    weights + tap * panel_width, nullptr, order}, depth, ahead);
+                multiply_in_pieces({panel_width,
+                                    staged,
+                                    {depths, sources},
+                                    {pixels + i, length},
+                                    results + places[i],
+                                    weights + tap * panel_width,
+                                    nullptr,
+                                    order},
+                                   depth, ahead);
             }
     }
 

@@ -29,7 +29,7 @@ struct Plan {
     Index box_images, box_height, box_width, depth, panel_width;
     Index keeps_filters;  // whether a job reorders its filters once, and not for each box
     Index parts, slices;
-    Index by_taps;   // for the implicit product: whether each tap has a product of its own, without the padding
+    Index by_taps;  // for the implicit product: whether each tap has a product of its own, without the padding
     Index scatters;  // for Winograd's input gradient: whether boxes split the source, and tiles are added up
     Index shares_filters;  // for Winograd's in a program: whether a first phase transforms them for all jobs
 };
@@ -115,7 +115,8 @@ template <class Kernel> static Index count_workspace_B(const Plan &plan) {
 }
 
 // Runs one task's jobs, and its share of adding up the parts.
-template <class Kernel> static void run_share(Thread worker, const Plan &plan, const Tensors &tensors, char *workspace) {
+template <class Kernel>
+static void run_share(Thread worker, const Plan &plan, const Tensors &tensors, char *workspace) {
     const Index jobs = plan.parts * plan.slices;
     if (plan.shares_filters) {
         Workspace own = {workspace};
@@ -142,16 +143,16 @@ template <class Kernel> static Index run(const Plan &plan, const Tensors &tensor
 }
 
 // Exports an algorithm as a function for the operators, and as an instruction for programs.
-#define EXPORT_CONV2D(name, ...)                                                                                    \
-    EXPORT Index mh_##name(const Plan *plan, float *input, float *weight, float *output, float *bias,               \
-                           float *partial_sums, char *workspace) {                                                  \
-        return run<__VA_ARGS__>(*plan, {input, weight, output, bias, partial_sums}, workspace);                     \
-    }                                                                                                               \
-    static void name(Thread thread, const Plan *plan, float *input, float *weight, float *output, float *bias,      \
-                     float *partial_sums) {                                                                         \
-        char *workspace = (char *)thread_scratch(count_workspace_B<__VA_ARGS__>(*plan) / sizeof(float));            \
-        run_share<__VA_ARGS__>(thread, *plan, {input, weight, output, bias, partial_sums}, workspace);              \
-    }                                                                                                               \
+#define EXPORT_CONV2D(name, ...)                                                                                       \
+    EXPORT Index mh_##name(const Plan *plan, float *input, float *weight, float *output, float *bias,                  \
+                           float *partial_sums, char *workspace) {                                                     \
+        return run<__VA_ARGS__>(*plan, {input, weight, output, bias, partial_sums}, workspace);                        \
+    }                                                                                                                  \
+    static void name(Thread thread, const Plan *plan, float *input, float *weight, float *output, float *bias,         \
+                     float *partial_sums) {                                                                            \
+        char *workspace = (char *)thread_scratch(count_workspace_B<__VA_ARGS__>(*plan) / sizeof(float));               \
+        run_share<__VA_ARGS__>(thread, *plan, {input, weight, output, bias, partial_sums}, workspace);                 \
+    }                                                                                                                  \
     INSTRUCTION(name)
 
 }  // namespace conv2d

@@ -70,7 +70,8 @@ template <Direction D> INLINE void move_transposed(float *tensor, Index lane, fl
         UNROLL for (int i = 0; i < 4; i++)
             r[i] = vld1q_f32(D == READ ? tensor + (l + i) * lane : panel + i * pitch + l);
         transpose(r);
-        UNROLL for (int i = 0; i < 4; i++) vst1q_f32(D == READ ? panel + i * pitch + l : tensor + (l + i) * lane, r[i]);
+        UNROLL for (int i = 0; i < 4; i++)
+            vst1q_f32(D == READ ? panel + i * pitch + l : tensor + (l + i) * lane, r[i]);
     }
 #else
     for (int i = 0; i < 4; i++)
@@ -84,8 +85,10 @@ template <Direction D> INLINE void move_transposed_16(float *tensor, Index lane,
     v r[4];
     UNROLL for (int i = 0; i < 4; i++) {
         if (D == WRITE) r[i] = load(panel + i * pitch);
-        else UNROLL for (int q = 0; q < 4; q++)
-            r[i] = _mm512_mask_broadcast_f32x4(q ? r[i] : v{}, 15 << 4 * q, _mm_loadu_ps(tensor + (i + 4 * q) * lane));
+        else UNROLL
+            for (int q = 0; q < 4; q++)
+                r[i] =
+                    _mm512_mask_broadcast_f32x4(q ? r[i] : v{}, 15 << 4 * q, _mm_loadu_ps(tensor + (i + 4 * q) * lane));
     }
     const v a = _mm512_maskz_unpacklo_ps(0xFFFF, r[0], r[1]), b = _mm512_maskz_unpackhi_ps(0xFFFF, r[0], r[1]);
     const v c = _mm512_maskz_unpacklo_ps(0xFFFF, r[2], r[3]), d = _mm512_maskz_unpackhi_ps(0xFFFF, r[2], r[3]);
@@ -93,7 +96,8 @@ template <Direction D> INLINE void move_transposed_16(float *tensor, Index lane,
     r[2] = _mm512_shuffle_ps(b, d, 0x44), r[3] = _mm512_shuffle_ps(b, d, 0xEE);
     UNROLL for (int i = 0; i < 4; i++) {
         if (D == READ) store(panel + i * pitch, r[i]);
-        else UNROLL for (int q = 0; q < 4; q++) memcpy(tensor + (i + 4 * q) * lane, (float *)&r[i] + 4 * q, 16);
+        else UNROLL
+            for (int q = 0; q < 4; q++) memcpy(tensor + (i + 4 * q) * lane, (float *)&r[i] + 4 * q, 16);
     }
 }
 #endif
@@ -213,7 +217,7 @@ struct Images {
 // The weights. A panel of them is [source channel][tap][lanes of target channels]; a tap is a place in the kernel.
 struct Filters {
     float *data;
-    Index targets, taps;               // target channels of one group
+    Index targets, taps;  // target channels of one group
     Index group, target, source, tap;  // strides
     Index panel_width;
 

@@ -71,7 +71,7 @@ struct Product {
     OffsetTable rows, depths;
     const float *b;
     float *c;
-    const float *start;             // null: add to c
+    const float *start;  // null: add to c
     const Index *places = nullptr;  // of the rows in c; null: c is a panel
     Index b_stride = lanes;
 };
@@ -90,10 +90,11 @@ INLINE void multiply_rows(const Product &p, Index row, const float *ahead, Index
     NO_UNROLL for (; depth != end; depth++, b += b_stride, ahead += pace) {
         const Index k = *depth;
         Held right[V];
-        UNROLL for (int h = 0; h < V; h++) right[h] = load_held(b + h * W);
+        UNROLL for (int h = 0; h < V; h++)
+            right[h] = load_held(b + h * W);
         __builtin_prefetch(ahead, 0, 2);
-        UNROLL for (int r = 0; r < R; r++)
-            UNROLL for (int h = 0; h < V; h++) {
+        UNROLL for (int r = 0; r < R; r++) UNROLL
+            for (int h = 0; h < V; h++) {
                 if constexpr (LANEWISE) add_product(sums[r][h], a[r] + k + h * W, right[h]);
                 else add_product(sums[r][h], a[r][k], right[h]);
             }
@@ -104,7 +105,8 @@ INLINE void multiply_rows(const Product &p, Index row, const float *ahead, Index
     UNROLL for (int r = 0; r < R; r++) {
         float *to = c + (places ? places[row + r] : (row + r) * V * W);
         const float *from = start ? start : to;
-        UNROLL for (int h = 0; h < V; h++) store(to + h * W, release(sums[r][h]) + load(from + h * W));
+        UNROLL for (int h = 0; h < V; h++)
+            store(to + h * W, release(sums[r][h]) + load(from + h * W));
     }
 }
 
@@ -115,8 +117,8 @@ INLINE void multiply_some_rows(const Product &p, Index row, Index rows, const fl
 }
 
 // Not static: one copy serves all files.
-template <int V, bool LANEWISE> __attribute__((noinline)) void multiply_panel(const Product &p,
-                                                                              EvenPrefetcher &fetching) {
+template <int V, bool LANEWISE>
+__attribute__((noinline)) void multiply_panel(const Product &p, EvenPrefetcher &fetching) {
     constexpr int R = max_rows_for(V);
     for (Index row = 0, count = p.rows.count; row < count;) {
         const float *ahead = fetching.next(p.depths.count);
@@ -154,25 +156,31 @@ KERNEL void multiply_narrow(Index count, const float *a, const float *b, float *
     const float *ahead = fetching.next(2 * count);
     const Index pace = fetching.pace;
     v square[W];
-    UNROLL for (int k = 0; k < W; k++) square[k] = TRANSPOSES ? v{} : load(b + k * W);
+    UNROLL for (int k = 0; k < W; k++)
+        square[k] = TRANSPOSES ? v{} : load(b + k * W);
     const auto multiply_block = LAMBDA(int rows) {
         v sums[BLOCK] = {};
-        UNROLL for (int r = 0; r < 2 * rows; r++, ahead += pace) __builtin_prefetch(ahead, 0, 2);
-        if (TRANSPOSES) UNROLL for (int r = 0; r < rows; r++) sums[r] = load(b + r * W);
-        UNROLL for (int k = 0; k < W; k++)
-            UNROLL for (int r = 0; r < rows; r++) {
+        UNROLL for (int r = 0; r < 2 * rows; r++, ahead += pace)
+            __builtin_prefetch(ahead, 0, 2);
+        if (TRANSPOSES) UNROLL
+            for (int r = 0; r < rows; r++) sums[r] = load(b + r * W);
+        UNROLL for (int k = 0; k < W; k++) UNROLL
+            for (int r = 0; r < rows; r++) {
                 if (TRANSPOSES) square[k] += all(a[r * W + k]) * sums[r];
                 else sums[r] += all(a[r * W + k]) * square[k];
             }
-        if (!TRANSPOSES)
-            UNROLL for (int r = 0; r < rows; r++) store(c + r * W, sums[r] + (adds ? load(c + r * W) : v{}));
+        if (!TRANSPOSES) UNROLL
+            for (int r = 0; r < rows; r++) store(c + r * W, sums[r] + (adds ? load(c + r * W) : v{}));
         a += rows * W;
         if (TRANSPOSES) b += rows * W;
         else c += rows * W;
     };
-    NO_UNROLL for (; count >= BLOCK && !TRANSPOSES; count -= BLOCK) multiply_block(BLOCK);
-    NO_UNROLL for (; count; count--) multiply_block(1);
-    if (TRANSPOSES) UNROLL for (int k = 0; k < W; k++) store(c + k * W, square[k] + (adds ? load(c + k * W) : v{}));
+    NO_UNROLL for (; count >= BLOCK && !TRANSPOSES; count -= BLOCK)
+        multiply_block(BLOCK);
+    NO_UNROLL for (; count; count--)
+        multiply_block(1);
+    if (TRANSPOSES) UNROLL
+        for (int k = 0; k < W; k++) store(c + k * W, square[k] + (adds ? load(c + k * W) : v{}));
 }
 
 // The memory of some channels in a box; with channels last, a share of the box's memory that is as large.

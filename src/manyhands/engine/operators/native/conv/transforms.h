@@ -69,7 +69,8 @@ template <int SIZE, int N, bool SCALED> struct Evaluate {
         to[0] = f.zero * g[0], to[N - 1] = g[SIZE - 1];
         UNROLL for (int pair = 0; pair < N / 2 - 1; pair++) {
             v sums[2] = {f.of[pair][0] * g[0], f.of[pair][1] * g[1]};
-            UNROLL for (int i = 2; i < SIZE; i++) sums[i % 2] += f.of[pair][i] * g[i];
+            UNROLL for (int i = 2; i < SIZE; i++)
+                sums[i % 2] += f.of[pair][i] * g[i];
             to[2 * pair + 1] = sums[0] + sums[1], to[2 * pair + 2] = sums[0] - sums[1];
         }
     }
@@ -123,13 +124,19 @@ template <int ROWS, int COLUMNS, const float (&MATRIX)[ROWS][COLUMNS], bool TRAN
 // F(4, 2) at the points 0, ±1, 2 and infinity. The middle tap meets the four odd inputs directly.
 struct Strided {
     static constexpr int M = 4, R = 3, STRIDE = 2, N = 9;
-    static constexpr float BT[9][9] = {{2, 0, -1, 0, -2, 0, 1}, {0, 0, -2, 0, -1, 0, 1}, {0, 0, 2, 0, -3, 0, 1},
-                                       {0, 0, -1, 0, 0, 0, 1}, {0, 0, 2, 0, -1, 0, -2, 0, 1}, {0, 1}, {0, 0, 0, 1},
-                                       {0, 0, 0, 0, 0, 1}, {0, 0, 0, 0, 0, 0, 0, 1}};
-    static constexpr float G[6][3] = {{.5f, 0, 0}, {-.5f, 0, -.5f}, {-1.f / 6, 0, 1.f / 6},
-                                      {1.f / 6, 0, 1.f / 3}, {0, 0, 1}, {0, 1, 0}};
-    static constexpr float AT[4][9] = {{1, 1, 1, 1, 0, 1}, {0, 1, -1, 2, 0, 0, 1},
-                                       {0, 1, 1, 4, 0, 0, 0, 1}, {0, 1, -1, 8, 1, 0, 0, 0, 1}};
+    static constexpr float BT[9][9] = {{2, 0, -1, 0, -2, 0, 1},
+                                       {0, 0, -2, 0, -1, 0, 1},
+                                       {0, 0, 2, 0, -3, 0, 1},
+                                       {0, 0, -1, 0, 0, 0, 1},
+                                       {0, 0, 2, 0, -1, 0, -2, 0, 1},
+                                       {0, 1},
+                                       {0, 0, 0, 1},
+                                       {0, 0, 0, 0, 0, 1},
+                                       {0, 0, 0, 0, 0, 0, 0, 1}};
+    static constexpr float G[6][3] = {{.5f, 0, 0},           {-.5f, 0, -.5f}, {-1.f / 6, 0, 1.f / 6},
+                                      {1.f / 6, 0, 1.f / 3}, {0, 0, 1},       {0, 1, 0}};
+    static constexpr float AT[4][9] = {
+        {1, 1, 1, 1, 0, 1}, {0, 1, -1, 2, 0, 0, 1}, {0, 1, 1, 4, 0, 0, 0, 1}, {0, 1, -1, 8, 1, 0, 0, 0, 1}};
     using Inputs = ByMatrix<9, 9, BT, false>;
     using InputGradient = ByMatrix<9, 9, BT, true>;
     using Filter = ByMatrix<6, 3, G, false>;
@@ -156,12 +163,14 @@ template <class Y, class X, class Read, class Write> INLINE void transform(Read 
             in[i] = x;
         }
         Y::apply(in, out);
-        UNROLL for (int i = 0; i < Y::TO; i++) half[i][j] = out[i];
+        UNROLL for (int i = 0; i < Y::TO; i++)
+            half[i][j] = out[i];
     }
     UNROLL for (int i = 0; i < Y::TO; i++) {
         v out[X::TO];
         X::apply(half[i], out);
-        UNROLL for (int j = 0; j < X::TO; j++) write(i, j, out[j]);
+        UNROLL for (int j = 0; j < X::TO; j++)
+            write(i, j, out[j]);
     }
 }
 

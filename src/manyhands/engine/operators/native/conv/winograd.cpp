@@ -20,8 +20,8 @@ template <int ROWS, int COLUMNS> struct Pixels {
     Mask masks[ROWS];
     Index columns[COLUMNS];  // negative beyond the edges
 
-    __attribute__((always_inline))
-    Pixels(const Images &images, float *image, Index lanes, Index y, Index x, Index dilation) {
+    __attribute__((always_inline)) Pixels(const Images &images, float *image, Index lanes, Index y, Index x,
+                                          Index dilation) {
         UNROLL for (int i = 0; i < ROWS; i++) {
             const bool is_inside = uint64_t(y + i) < uint64_t(images.height);
             rows[i] = image + (is_inside ? y + i : 0) * images.row, masks[i] = Mask(is_inside ? lanes : 0);
@@ -65,7 +65,8 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         sources.take(workspace, ceil_div(source.channels, W) * max_tiles * W);
         targets.take(workspace, max_tiles * panel_width);
         if (shares_filters) all_kernels = {shared_filters, source.channels * panel_width + LINE};
-        else if (keeps_filters) all_kernels.take(workspace, source.channels * panel_width, max_panels() * FILTER_POINTS);
+        else if (keeps_filters)
+            all_kernels.take(workspace, source.channels * panel_width, max_panels() * FILTER_POINTS);
         else all_kernels.take(workspace, depth * panel_width, FILTER_POINTS);
         const bool is_staged = source.channel != 1 || target.channel != 1;
         staged = workspace.take(is_staged ? get_window(largest_box(), 0).size() * panel_width : 0);
@@ -113,18 +114,21 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     }
 
     template <class T, class Read> INLINE void transform_to(Read read, float *to, Index stride) {
-        transform<Vertical<T>, T>(read, LAMBDA(int, int, v value) {
-            store(to, value), to += stride;
-            asm("" : "+r"(to));  // or GCC keeps all 36 offsets on the stack
-        });
+        transform<Vertical<T>, T>(
+            read, LAMBDA(int, int, v value) {
+                store(to, value), to += stride;
+                asm("" : "+r"(to));  // or GCC keeps all 36 offsets on the stack
+            });
     }
     template <class T, class Write> INLINE void transform_from(const float *from, Index stride, Write write) {
         const float *at = from;
-        transform<Vertical<T>, T>(LAMBDA(int i, int j) {
-            if (i || j) at = i ? at + T::FROM * stride : from += stride;
-            asm("" : "+r"(at));
-            return load(at);
-        }, write);
+        transform<Vertical<T>, T>(
+            LAMBDA(int i, int j) {
+                if (i || j) at = i ? at + T::FROM *stride : from += stride;
+                asm("" : "+r"(at));
+                return load(at);
+            },
+            write);
     }
 
     template <class T> __attribute__((noinline)) void read_sources(const Box &box, Index group) {
@@ -135,22 +139,25 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
             for (Index c = 0; c < source.channels; c += most) {
                 const Channels lanes = {group * source.channels + c, min(most, source.channels - c)};
                 const Box area = scatters ? get_image(box, n) : get_window(box, n);
-                each_tile<READ, ROWS, COLUMNS>(source, area, lanes, get_tiles(box), n,
-                                       LAMBDA(Index tile, Index, Index, Index l, const Pixels<ROWS, COLUMNS> &pixels) {
-                    transform_to<T>(LAMBDA(int i, int j) { return pixels.read(i, j); },
-                                    to.at(0, (c + l) * tiles + tile * W), to.stride);
-                });
+                each_tile<READ, ROWS, COLUMNS>(
+                    source, area, lanes, get_tiles(box), n,
+                    LAMBDA(Index tile, Index, Index, Index l, const Pixels<ROWS, COLUMNS> &pixels) {
+                        transform_to<T>(
+                            LAMBDA(int i, int j) { return pixels.read(i, j); }, to.at(0, (c + l) * tiles + tile * W),
+                            to.stride);
+                    });
             }
     }
 
     __attribute__((noinline)) void read_targets(const Box &box, Channels lanes) {
         const Matrices to = targets;
         for (Index n = 0, width = panel_width; n < box.images; n++)
-            each_tile<READ, MY, M>(target, get_image(box, n), lanes, get_tiles(box), n,
-                                   LAMBDA(Index tile, Index, Index, Index l, const Pixels<MY, M> &pixels) {
-                transform_to<typename F::OutputGradient>(LAMBDA(int i, int j) { return pixels.read(i, j); },
-                                                    to.at(0, tile * width + l), to.stride);
-            });
+            each_tile<READ, MY, M>(
+                target, get_image(box, n), lanes, get_tiles(box), n,
+                LAMBDA(Index tile, Index, Index, Index l, const Pixels<MY, M> &pixels) {
+                    transform_to<typename F::OutputGradient>(
+                        LAMBDA(int i, int j) { return pixels.read(i, j); }, to.at(0, tile * width + l), to.stride);
+                });
     }
 
     __attribute__((noinline)) void write_targets(const Box &box, Channels lanes) {
@@ -158,12 +165,13 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         read_bias(lanes, start);
         const Matrices from = targets;
         for (Index n = 0, width = panel_width; n < box.images; n++)
-            each_tile<WRITE, MY, M>(target, get_image(box, n), lanes, get_tiles(box), n,
-                                    LAMBDA(Index tile, Index, Index, Index l, const Pixels<MY, M> &pixels) {
-                const v bias = load(start + l);
-                const auto write = LAMBDA(int i, int j, v value) { pixels.write(i, j, value + bias); };
-                transform_from<typename F::Outputs>(from.at(0, tile * width + l), from.stride, write);
-            });
+            each_tile<WRITE, MY, M>(
+                target, get_image(box, n), lanes, get_tiles(box), n,
+                LAMBDA(Index tile, Index, Index, Index l, const Pixels<MY, M> &pixels) {
+                    const v bias = load(start + l);
+                    const auto write = LAMBDA(int i, int j, v value) { pixels.write(i, j, value + bias); };
+                    transform_from<typename F::Outputs>(from.at(0, tile * width + l), from.stride, write);
+                });
     }
 
     // The first rows and columns of a tile are added to what the tiles above it and to its left have written.
@@ -173,16 +181,17 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         read_bias(lanes, start);
         const Matrices from = targets;
         for (Index n = 0, width = panel_width; n < box.images; n++)
-            each_tile<WRITE, N, N>(target, get_window(box, n), lanes, get_tiles(box), n,
-                                   LAMBDA(Index tile, Index row, Index column, Index l, const Pixels<N, N> &pixels) {
-                const v bias = load(start + l);
-                const bool has_above = row || box.y, has_left = column || box.x;
-                const auto add = LAMBDA(int i, int j, v value) {
-                    const bool is_written = (i < OVERLAP && has_above) || (j < OVERLAP && has_left);
-                    pixels.write(i, j, value + (is_written ? pixels.read(i, j) : bias));
-                };
-                transform_from<typename F::InputGradient>(from.at(0, tile * width + l), from.stride, add);
-            });
+            each_tile<WRITE, N, N>(
+                target, get_window(box, n), lanes, get_tiles(box), n,
+                LAMBDA(Index tile, Index row, Index column, Index l, const Pixels<N, N> &pixels) {
+                    const v bias = load(start + l);
+                    const bool has_above = row || box.y, has_left = column || box.x;
+                    const auto add = LAMBDA(int i, int j, v value) {
+                        const bool is_written = (i < OVERLAP && has_above) || (j < OVERLAP && has_left);
+                        pixels.write(i, j, value + (is_written ? pixels.read(i, j) : bias));
+                    };
+                    transform_from<typename F::InputGradient>(from.at(0, tile * width + l), from.stride, add);
+                });
     }
 
     // Calls visit(lanes, sources, offset in the kernels) for blocks of a piece of filters that fit the L1 cache.
@@ -196,32 +205,35 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     __attribute__((noinline)) void read_kernels(Channels lanes, Channels piece, const Matrices kernels) {
         const Index width = panel_width, step = flips_filters() ? -W : W;
         LinePrefetcher next = next_weights;
-        each_block(lanes, piece, LAMBDA(Channels some_lanes, Channels some, Index offset) {
-            filters.read(some_lanes, some, weights);
-            const float *first = weights + (step < 0 ? TAPS - 1 : 0) * W;
-            for (Index c = 0; c < some.count; c++, first += TAPS * W) {
-                next.fetch(TAPS / 3);
-                transform_to<typename F::Filter>(LAMBDA(int i, int j) { return load(first + (i * R + j) * step); },
-                                                 kernels.at(0, offset + c * width), kernels.stride);
-            }
-        });
+        each_block(
+            lanes, piece, LAMBDA(Channels some_lanes, Channels some, Index offset) {
+                filters.read(some_lanes, some, weights);
+                const float *first = weights + (step < 0 ? TAPS - 1 : 0) * W;
+                for (Index c = 0; c < some.count; c++, first += TAPS * W) {
+                    next.fetch(TAPS / 3);
+                    transform_to<typename F::Filter>(
+                        LAMBDA(int i, int j) { return load(first + (i * R + j) * step); },
+                        kernels.at(0, offset + c * width), kernels.stride);
+                }
+            });
         next_weights = next;
     }
 
     __attribute__((noinline)) void add_kernels(Channels lanes, Channels piece, const Matrices kernels, bool is_first) {
         const Index width = panel_width;
-        each_block(lanes, piece, LAMBDA(Channels some_lanes, Channels some, Index offset) {
-            if (!is_first) filters.read(some_lanes, some, weights);
-            float *first = weights;
-            for (Index c = 0; c < some.count; c++, first += TAPS * W) {
-                const auto add = LAMBDA(int i, int j, v value) {
-                    float *at = first + (i * R + j) * W;
-                    store(at, value + (is_first ? v{} : load(at)));
-                };
-                transform_from<typename F::FilterGradient>(kernels.at(0, offset + c * width), kernels.stride, add);
-            }
-            filters.write(some_lanes, some, weights);
-        });
+        each_block(
+            lanes, piece, LAMBDA(Channels some_lanes, Channels some, Index offset) {
+                if (!is_first) filters.read(some_lanes, some, weights);
+                float *first = weights;
+                for (Index c = 0; c < some.count; c++, first += TAPS * W) {
+                    const auto add = LAMBDA(int i, int j, v value) {
+                        float *at = first + (i * R + j) * W;
+                        store(at, value + (is_first ? v{} : load(at)));
+                    };
+                    transform_from<typename F::FilterGradient>(kernels.at(0, offset + c * width), kernels.stride, add);
+                }
+                filters.write(some_lanes, some, weights);
+            });
     }
 
     void multiply_points(Index tile_count, Channels piece, const Matrices &kernels, bool is_first,

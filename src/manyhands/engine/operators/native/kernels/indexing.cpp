@@ -76,12 +76,13 @@ void take_items(Thread thread, const Lookup &l, const void *const *indices, cons
     const Lookup::Dim row = l.row;
     const Int first = thread.first(l.rows()), last = thread.last(l.rows());
     if (row.size == 1)
-        return for_rows(thread, l, indices, first, last, LAMBDA(Int value, Int place) {
-            ((T *)values)[value] = ((const T *)table)[place];
+        return for_rows(
+            thread, l, indices, first, last,
+            LAMBDA(Int value, Int place) { ((T *)values)[value] = ((const T *)table)[place]; });
+    for_rows(
+        thread, l, indices, first, last, LAMBDA(Int value, Int place) {
+            copy_row(row.size, (const T *)table + place, row.table_stride, (T *)values + value, row.value_stride);
         });
-    for_rows(thread, l, indices, first, last, LAMBDA(Int value, Int place) {
-        copy_row(row.size, (const T *)table + place, row.table_stride, (T *)values + value, row.value_stride);
-    });
 }
 
 void take(Thread thread, const Lookup *l, const void *i0, const void *i1, const void *i2, const void *table,
@@ -99,21 +100,23 @@ void put(Thread thread, const Lookup *l, const void *i0, const void *i1, const v
     const Lookup::Dim row = l->row;
     const Int first = thread.first(extent), last = thread.last(extent);
     if (row.size == 1 && accumulates)
-        return for_rows(thread, *l, indices, 0, l->rows(), LAMBDA(Int value, Int place) {
-            if (place >= first && place < last) table[place] += values[value];
-        });
-    for_rows(thread, *l, indices, 0, l->rows(), LAMBDA(Int value, Int place) {
-        if (place < first || place >= last) return;
-        const float *from = values + value;
-        float *to = table + place;
-        if (!accumulates) copy_row(row.size, from, row.value_stride, to, row.table_stride);
-        else if (row.value_stride == 1 && row.table_stride == 1)
-            for_vectors(row.size, LAMBDA(Int j, int lanes) {
-                store(to + j, load(to + j, lanes) + load(from + j, lanes), lanes);
+        return for_rows(
+            thread, *l, indices, 0, l->rows(), LAMBDA(Int value, Int place) {
+                if (place >= first && place < last) table[place] += values[value];
             });
-        else
-            for (Int j = 0; j < row.size; j++) to[j * row.table_stride] += from[j * row.value_stride];
-    });
+    for_rows(
+        thread, *l, indices, 0, l->rows(), LAMBDA(Int value, Int place) {
+            if (place < first || place >= last) return;
+            const float *from = values + value;
+            float *to = table + place;
+            if (!accumulates) copy_row(row.size, from, row.value_stride, to, row.table_stride);
+            else if (row.value_stride == 1 && row.table_stride == 1)
+                for_vectors(
+                    row.size,
+                    LAMBDA(Int j, int lanes) { store(to + j, load(to + j, lanes) + load(from + j, lanes), lanes); });
+            else
+                for (Int j = 0; j < row.size; j++) to[j * row.table_stride] += from[j * row.value_stride];
+        });
 }
 
 // Like `put`, but keeps the larger of sign · table and sign · value, or a NaN.
@@ -123,18 +126,20 @@ void put_extreme(Thread thread, const Lookup *l, const void *i0, const void *i1,
     const Lookup::Dim row = l->row;
     const Int first = thread.first(extent), last = thread.last(extent);
     const auto pick = LAMBDA(auto old, auto x) { return (x != x) | (x * sign > old * sign) ? x : old; };
-    for_rows(thread, *l, indices, 0, l->rows(), LAMBDA(Int value, Int place) {
-        if (place < first || place >= last) return;
-        const float *from = values + value;
-        float *to = table + place;
-        if (row.value_stride == 1 && row.table_stride == 1)
-            for_vectors(row.size, LAMBDA(Int j, int lanes) {
-                store(to + j, pick(load(to + j, lanes), load(from + j, lanes)), lanes);
-            });
-        else
-            for (Int j = 0; j < row.size; j++)
-                to[j * row.table_stride] = pick(to[j * row.table_stride], from[j * row.value_stride]);
-    });
+    for_rows(
+        thread, *l, indices, 0, l->rows(), LAMBDA(Int value, Int place) {
+            if (place < first || place >= last) return;
+            const float *from = values + value;
+            float *to = table + place;
+            if (row.value_stride == 1 && row.table_stride == 1)
+                for_vectors(
+                    row.size, LAMBDA(Int j, int lanes) {
+                        store(to + j, pick(load(to + j, lanes), load(from + j, lanes)), lanes);
+                    });
+            else
+                for (Int j = 0; j < row.size; j++)
+                    to[j * row.table_stride] = pick(to[j * row.table_stride], from[j * row.value_stride]);
+        });
 }
 
 // The largest of sign · x [outer, n, inner] along n, and its place. As in torch the first one wins, and NaN beats all.
@@ -144,19 +149,22 @@ void find_extreme(Thread thread, const float *x, Int outer, Int n, Int inner, fl
         if (inner == 1) {
             const float *row = x + item * n;
             v top = all(-INFINITY);
-            for_vectors(n, LAMBDA(Int j, int lanes) {
-                top = larger(keep_lanes(load(row + j, lanes) * sign, lanes, -INFINITY), top);
-            });
+            for_vectors(
+                n, LAMBDA(Int j, int lanes) {
+                    top = larger(keep_lanes(load(row + j, lanes) * sign, lanes, -INFINITY), top);
+                });
             // The lowest rank wins: a NaN's place minus n, or an extreme's place. Lanes beyond the row rank after
             // these.
             const v best = all(max_lanes(top) * sign);
             vi lowest = alli(n - 1);
-            for_vectors(n, LAMBDA(Int j, int lanes) {
-                const v next = load(row + j, lanes);
-                const vi own = lane_numbers() + alli(j),
-                    rank = next != next ? own - alli(n) : next == best ? own : lowest;
-                lowest = rank < lowest ? rank : lowest;
-            });
+            for_vectors(
+                n, LAMBDA(Int j, int lanes) {
+                    const v next = load(row + j, lanes);
+                    const vi own = lane_numbers() + alli(j), rank = next != next   ? own - alli(n)
+                                                                    : next == best ? own
+                                                                                   : lowest;
+                    lowest = rank < lowest ? rank : lowest;
+                });
             Int place = lowest[0];
             for (int lane = 1; lane < W; lane++) place = std::min<Int>(place, lowest[lane]);
             if (place < 0) place += n;

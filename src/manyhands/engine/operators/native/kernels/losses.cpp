@@ -23,8 +23,9 @@ INLINE void for_samples(Thread thread, const Samples &s, const Int *targets, con
         for (Int w = 0; w < s.width; w++) {
             const Int target = targets[s.targets.at(n, h, w)];
             if (target == s.ignored || !thread.check_index(target, s.classes)) f(-1, s.losses.at(n, h, w), 0.f);
-            else f(s.scores.at(n, h, w) + target * s.class_stride, s.losses.at(n, h, w),
-                   weights ? weights[target] : 1.f);
+            else
+                f(s.scores.at(n, h, w) + target * s.class_stride, s.losses.at(n, h, w),
+                  weights ? weights[target] : 1.f);
         }
         if (++h == s.height) h = 0, n++;
     }
@@ -35,11 +36,12 @@ void nll_loss(Thread thread, const Samples *s, const float *scores, const Int *t
               float *losses, float *total_weight, double *partial) {
     if (thread.is_due()) {
         double loss = 0, total = 0;
-        for_samples(thread, *s, targets, weights, LAMBDA(Int score, Int place, float weight) {
-            const float term = score < 0 ? 0 : -scores[score] * weight;
-            if (s->reduction == NONE) losses[place] = term;
-            else loss += term, total += weight;
-        });
+        for_samples(
+            thread, *s, targets, weights, LAMBDA(Int score, Int place, float weight) {
+                const float term = score < 0 ? 0 : -scores[score] * weight;
+                if (s->reduction == NONE) losses[place] = term;
+                else loss += term, total += weight;
+            });
         partial[2 * thread.index] = loss;
         partial[2 * thread.index + 1] = total;
     }
@@ -54,9 +56,10 @@ void nll_loss(Thread thread, const Samples *s, const float *scores, const Int *t
 void nll_loss_backward(Thread thread, const Samples *s, float *gradients, const Int *targets, const float *weights,
                        const float *incoming, const float *total_weight) {
     const float divisor = s->reduction == MEAN ? *total_weight : 1;
-    for_samples(thread, *s, targets, weights, LAMBDA(Int score, Int place, float weight) {
-        if (score >= 0) gradients[score] = -(incoming[place] / divisor) * weight;
-    });
+    for_samples(
+        thread, *s, targets, weights, LAMBDA(Int score, Int place, float weight) {
+            if (score >= 0) gradients[score] = -(incoming[place] / divisor) * weight;
+        });
 }
 
 // The gradient of the logits, given the dense rows of their log-softmax `y`, which `dx` may overwrite. It spares the
@@ -65,18 +68,20 @@ void cross_entropy_backward(Thread thread, const Samples *s, const float *y, con
                             const float *incoming, const float *total_weight, float *dx) {
     const float divisor = s->reduction == MEAN ? *total_weight : 1;
     Int start = thread.first(s->batch) * s->classes;
-    for_samples(thread, *s, targets, weights, LAMBDA(Int score, Int place, float weight) {
-        // A row of a log-softmax has either no NaN or nothing else.
-        if (score < 0) std::fill_n(dx + start, s->classes, y[start] == y[start] ? 0 : NAN);
-        else {
-            const float factor = incoming[place] / divisor * weight;
-            for_vectors(s->classes, LAMBDA(Int j, int lanes) {
-                store(dx + start + j, math::exp_bounded(load(y + start + j, lanes)) * factor, lanes);
-            });
-            dx[score] -= factor;
-        }
-        start += s->classes;
-    });
+    for_samples(
+        thread, *s, targets, weights, LAMBDA(Int score, Int place, float weight) {
+            // A row of a log-softmax has either no NaN or nothing else.
+            if (score < 0) std::fill_n(dx + start, s->classes, y[start] == y[start] ? 0 : NAN);
+            else {
+                const float factor = incoming[place] / divisor * weight;
+                for_vectors(
+                    s->classes, LAMBDA(Int j, int lanes) {
+                        store(dx + start + j, math::exp_bounded(load(y + start + j, lanes)) * factor, lanes);
+                    });
+                dx[score] -= factor;
+            }
+            start += s->classes;
+        });
 }
 
 }  // namespace

@@ -1,5 +1,6 @@
 // Fused elementwise formulas and reductions. A list of steps is interpreted once for each tile of the iteration space,
-// so that intermediate values stay in the L1 cache. `engine/tape/compile/map_encoding.py` writes the structs of this file.
+// so that intermediate values stay in the L1 cache. `engine/tape/compile/map_encoding.py` writes the structs of this
+// file.
 #include "simd/gelu.h"
 #include "simd/half.h"
 
@@ -20,6 +21,7 @@ INLINE v minimum(v a, v b) { return a != a ? a : math::at_most(b, a); }
 
 // Each step: its name, how many vectors it takes at a time, and its result for the operands a, b and c. The bounds of
 // `clamp` must not be NaN.
+// clang-format off
 #define FORMULAS(X)                                     \
     X(copy, 4, a)                                       \
     X(add, 4, a + b)                                    \
@@ -63,23 +65,26 @@ INLINE v minimum(v a, v b) { return a != a ? a : math::at_most(b, a); }
     X(gelu_backward, 4, a * gelu_slope(b))              \
     X(gelu_tanh, 4, gelu_tanh(a))                       \
     X(gelu_tanh_backward, 4, a * gelu_tanh_slope(b))
+// clang-format on
 
 // Steps that do the work of two: second(first(a, b, c), d, e), which saves a pass over the tile.
+// clang-format off
 #define PAIRS(X)                                                                                        \
     X(fma, relu) X(fma, clamp) X(fma, add) X(add, relu) X(add, add) X(add, mul) X(add, relu_backward) \
     X(add, tanh_backward) X(sub, mul) X(mul, mul) X(mul, add) X(mul, relu_backward) X(relu, mul)      \
     X(tanh_backward, mul) X(tanh_backward, add) X(add, to_bfloat16) X(mul, to_bfloat16)
+// clang-format on
 
 // The codes of the formulas follow, then those of the pairs.
 enum Code : Int { LOAD, STORE, REDUCE };
 
 enum Kind : Int {
     REGISTER,  // a tile of the thread's own; steps load it from memory and store it, if it has an address
-    DIRECT,    // float32 whose tiles are contiguous in memory
+    DIRECT,  // float32 whose tiles are contiguous in memory
     REPEATED,  // an input whose rows are equal: a register that is loaded when its place in memory changes
-    SCALAR,    // an input with one value for a whole tile
+    SCALAR,  // an input with one value for a whole tile
     CONSTANT,  // `factor`
-    SUM,       // a dense float32 result, times `factor`, with strides of zero for the reduced dims
+    SUM,  // a dense float32 result, times `factor`, with strides of zero for the reduced dims
     MAXIMUM,
 };
 enum Type : Int { FLOAT32, BOOL, UINT8, INT64, FLOAT64, BFLOAT16, FLOAT16 };
@@ -89,7 +94,7 @@ struct Slot {
     Kind kind;
     Type type;
     void *memory;
-    Int place;      // where its register begins in the thread's scratch; for a reduction, the size of the result
+    Int place;  // where its register begins in the thread's scratch; for a reduction, the size of the result
     double factor;  // for BOOL, the value of true
     Int stride[MAX_DIMS];
 };
@@ -124,21 +129,25 @@ struct Prefetches {
 template <int COUNT, class F> INLINE void apply(Int n, const Step &step, const Operand *at, Prefetches next, F f) {
     float *to = at[step.to].p;
     Operand x[MAX_OPERANDS];
-    UNROLL for (int k = 0; k < MAX_OPERANDS; k++) x[k] = at[step.operands[k]];
+    UNROLL for (int k = 0; k < MAX_OPERANDS; k++)
+        x[k] = at[step.operands[k]];
     const auto compute = LAMBDA(Int j, int lanes) {
         const auto get = LAMBDA(int k) { return load(x[k].p + j, lanes); };
         return f(get(0), get(1), get(2), get(3), get(4));
     };
     for (Int done_B = 0; n >= COUNT * W; n -= COUNT * W, to += COUNT * W) {
         if (__builtin_expect(next.first != next.last, false)) {
-            NO_UNROLL for (const uintptr_t *p = next.first; p != next.last; p++)
-                UNROLL for (int i = 0; i < COUNT * W * 4; i += 64) __builtin_prefetch((void *)(*p + done_B + i), 0, 2);
+            NO_UNROLL for (const uintptr_t *p = next.first; p != next.last; p++) UNROLL
+                for (int i = 0; i < COUNT * W * 4; i += 64) __builtin_prefetch((void *)(*p + done_B + i), 0, 2);
             done_B += COUNT * W * 4;
         }
         v results[COUNT];
-        UNROLL for (int i = 0; i < COUNT; i++) results[i] = compute(i * W, W);
-        UNROLL for (int i = 0; i < COUNT; i++) store(to + i * W, results[i]);
-        UNROLL for (int k = 0; k < MAX_OPERANDS; k++) x[k].p += x[k].step * COUNT * W;
+        UNROLL for (int i = 0; i < COUNT; i++)
+            results[i] = compute(i * W, W);
+        UNROLL for (int i = 0; i < COUNT; i++)
+            store(to + i * W, results[i]);
+        UNROLL for (int k = 0; k < MAX_OPERANDS; k++)
+            x[k].p += x[k].step * COUNT * W;
     }
     NO_UNROLL for (Int j = 0; j < n; j += W) {
         const int lanes = std::min<Int>(n - j, W);
@@ -156,25 +165,24 @@ INLINE v rounded(v x) {
     return x;
 }
 
-#define FORMULA_FUNCTION(name, unroll, result)                                                          \
-    INLINE v compute_##name(v a, [[maybe_unused]] v b, [[maybe_unused]] v c) { return result; }         \
-    void apply_##name(Int n, const Step &step, const Operand *at, Prefetches next) {                    \
-        apply<unroll>(n, step, at, next,                                                                \
-                      LAMBDA(v a, v b, v c, v, v) { return compute_##name(a, b, c); });                 \
+#define FORMULA_FUNCTION(name, unroll, result)                                                                         \
+    INLINE v compute_##name(v a, [[maybe_unused]] v b, [[maybe_unused]] v c) { return result; }                        \
+    void apply_##name(Int n, const Step &step, const Operand *at, Prefetches next) {                                   \
+        apply<unroll>(n, step, at, next, LAMBDA(v a, v b, v c, v, v) { return compute_##name(a, b, c); });             \
     }
-#define PAIR_FUNCTION(first, second)                                                                    \
-    void apply_##first##_then_##second(Int n, const Step &step, const Operand *at, Prefetches next) {   \
-        apply<4>(n, step, at, next, LAMBDA(v a, v b, v c, v d, v e) {                                   \
-            return compute_##second(rounded(compute_##first(a, b, c)), d, e);                           \
-        });                                                                                             \
+#define PAIR_FUNCTION(first, second)                                                                                   \
+    void apply_##first##_then_##second(Int n, const Step &step, const Operand *at, Prefetches next) {                  \
+        apply<4>(                                                                                                      \
+            n, step, at, next,                                                                                         \
+            LAMBDA(v a, v b, v c, v d, v e) { return compute_##second(rounded(compute_##first(a, b, c)), d, e); });    \
     }
 FORMULAS(FORMULA_FUNCTION)
 PAIRS(PAIR_FUNCTION)
 
 #define FORMULA_ADDRESS(name, unroll, result) apply_##name,
 #define PAIR_ADDRESS(first, second) apply_##first##_then_##second,
-constexpr void (*FUNCTIONS[])(Int, const Step &, const Operand *, Prefetches) = {
-    FORMULAS(FORMULA_ADDRESS) PAIRS(PAIR_ADDRESS)};
+constexpr void (*FUNCTIONS[])(Int, const Step &, const Operand *,
+                              Prefetches) = {FORMULAS(FORMULA_ADDRESS) PAIRS(PAIR_ADDRESS)};
 
 // ---- between strided memory and tiles -------------------------------------------------------------------------------
 
@@ -204,15 +212,16 @@ INLINE void load_rows(const Slot &slot, Int offset, Int rows, Int n, float *__re
 void load_mask(const uint8_t *__restrict from, Int n, float factor, float *__restrict to) {
     Int j = 0;
 #if defined(__AVX512F__) && W == 16
-    for_vectors(n, LAMBDA(Int k, int lanes) {
-        const __m128i bytes = _mm_maskz_loadu_epi8((__mmask16)((1u << lanes) - 1), from + k);
-        store(to + k, (v)_mm512_maskz_mov_ps(_mm_test_epi8_mask(bytes, bytes), (__m512)all(factor)), lanes);
-    });
+    for_vectors(
+        n, LAMBDA(Int k, int lanes) {
+            const __m128i bytes = _mm_maskz_loadu_epi8((__mmask16)((1u << lanes) - 1), from + k);
+            store(to + k, (v)_mm512_maskz_mov_ps(_mm_test_epi8_mask(bytes, bytes), (__m512)all(factor)), lanes);
+        });
     j = n;
 #elif defined(__AVX2__) && W == 8
     for (; j + W <= n; j += W)
-        store(to + j, (vi)_mm256_cvtepu8_epi32(_mm_loadl_epi64((const __m128i *)(from + j))) > 0 ? all(factor) :
-              all(0));
+        store(to + j,
+              (vi)_mm256_cvtepu8_epi32(_mm_loadl_epi64((const __m128i *)(from + j))) > 0 ? all(factor) : all(0));
 #endif
     for (; j < n; j++) to[j] = from[j] ? factor : 0;
 }
@@ -222,15 +231,20 @@ void load_tile(const Slot &slot, Int offset, Int rows, Int n, float *to) {
     const float factor = slot.factor;
     const auto cast = [](auto x) { return float(x); };
     switch (slot.type) {
-    case FLOAT32: return load_rows<float>(slot, offset, rows, n, to, cast);
-    case UINT8: return load_rows<uint8_t>(slot, offset, rows, n, to, cast);
-    case INT64: return load_rows<int64_t>(slot, offset, rows, n, to, cast);
-    case FLOAT64: return load_rows<double>(slot, offset, rows, n, to, cast);
+    case FLOAT32:
+        return load_rows<float>(slot, offset, rows, n, to, cast);
+    case UINT8:
+        return load_rows<uint8_t>(slot, offset, rows, n, to, cast);
+    case INT64:
+        return load_rows<int64_t>(slot, offset, rows, n, to, cast);
+    case FLOAT64:
+        return load_rows<double>(slot, offset, rows, n, to, cast);
     case BFLOAT16:
     case FLOAT16:
         for (Int row = 0; row < rows; row++)
-            half::widen_row(get_half_format(slot.type), (const uint16_t *)slot.memory + offset + row * slot.stride[ROWS],
-                            slot.stride[COLUMNS], n, to + row * n);
+            half::widen_row(get_half_format(slot.type),
+                            (const uint16_t *)slot.memory + offset + row * slot.stride[ROWS], slot.stride[COLUMNS], n,
+                            to + row * n);
         return;
     case BOOL:
         if (slot.stride[COLUMNS] != 1)
@@ -243,10 +257,11 @@ void load_tile(const Slot &slot, Int offset, Int rows, Int n, float *to) {
 void store_mask(const float *__restrict from, Int n, Int step, uint8_t *__restrict to) {
 #if defined(__AVX512F__) && W == 16
     if (step == 1)
-        return for_vectors(n, LAMBDA(Int j, int lanes) {
-            const __mmask16 is_set = _mm512_cmpneq_ps_mask((__m512)load(from + j, lanes), _mm512_setzero_ps());
-            _mm_mask_storeu_epi8(to + j, (__mmask16)((1u << lanes) - 1), _mm_maskz_set1_epi8(is_set, 1));
-        });
+        return for_vectors(
+            n, LAMBDA(Int j, int lanes) {
+                const __mmask16 is_set = _mm512_cmpneq_ps_mask((__m512)load(from + j, lanes), _mm512_setzero_ps());
+                _mm_mask_storeu_epi8(to + j, (__mmask16)((1u << lanes) - 1), _mm_maskz_set1_epi8(is_set, 1));
+            });
 #endif
     for (Int j = 0; j < n; j++) to[j * step] = from[j] != 0;
 }
@@ -267,7 +282,8 @@ void store_tile(const Slot &slot, Int offset, Int rows, Int n, const float *__re
             half::narrow_row(get_half_format(type), from, n, (uint16_t *)memory + offset, step);
         } else {
             Int *to = (Int *)memory + offset;
-            NO_UNROLL for (Int j = 0; j < n; j++) to[j * step] = std::abs(from[j]) < 0x1p63f ? Int(from[j]) : INT64_MIN;
+            NO_UNROLL for (Int j = 0; j < n; j++)
+                to[j * step] = std::abs(from[j]) < 0x1p63f ? Int(from[j]) : INT64_MIN;
         }
     }
 }
@@ -297,8 +313,8 @@ template <class R> INLINE v join_vectors(const float *x, Int count, Int step, in
 
 template <class R> void move_to_float64(Partial &partial) {
     for (Int i = 0; i < partial.end - partial.begin; i++) {
-        partial.earlier[i] = partial.has_earlier ? R::join(partial.earlier[i], double(partial.recent[i])) :
-            partial.recent[i];
+        partial.earlier[i] =
+            partial.has_earlier ? R::join(partial.earlier[i], double(partial.recent[i])) : partial.recent[i];
         partial.recent[i] = R::NEUTRAL;
     }
     partial.has_earlier = true;
@@ -315,19 +331,20 @@ template <class R> void reduce_tile(const Slot &slot, Int offset, Int rows, Int 
         for (Int row = 0; row < rows; row++, x += n) {
             v lanes = join_vectors<R>(x, n / W, W, W);
             if (rest) lanes = R::join(lanes, keep_lanes(load(x + n - rest, rest), rest, R::NEUTRAL));
-            to[row * row_step] = R::join(to[row * row_step],
-                                         reduce_lanes(lanes, LAMBDA(v a, v b) { return R::join(a, b); }));
+            to[row * row_step] =
+                R::join(to[row * row_step], reduce_lanes(lanes, LAMBDA(v a, v b) { return R::join(a, b); }));
         }
         partial.pending_terms += rows;
     } else if (row_step == 0 && rows > 1) {
-        for_vectors(n, LAMBDA(Int j, int lanes) {
-            store(to + j, R::join(load(to + j, lanes), join_vectors<R>(x + j, rows, n, lanes)), lanes);
-        });
+        for_vectors(
+            n, LAMBDA(Int j, int lanes) {
+                store(to + j, R::join(load(to + j, lanes), join_vectors<R>(x + j, rows, n, lanes)), lanes);
+            });
         partial.pending_terms += n;
     } else {  // the result is dense, so rows that are kept follow each other
-        for_vectors(rows * n, LAMBDA(Int j, int lanes) {
-            store(to + j, R::join(load(to + j, lanes), load(x + j, lanes)), lanes);
-        });
+        for_vectors(
+            rows * n,
+            LAMBDA(Int j, int lanes) { store(to + j, R::join(load(to + j, lanes), load(x + j, lanes)), lanes); });
         partial.pending_terms += rows * n;
     }
 }
@@ -345,9 +362,8 @@ template <class R> void finish_reduction(Thread thread, const Slot &slot, const 
     float *result = (float *)slot.memory;
     const float factor = slot.factor;
     if (thread.count == 1)
-        return for_vectors(last, LAMBDA(Int j, int lanes) {
-            store(result + j, load(partials->recent + j, lanes) * factor, lanes);
-        });
+        return for_vectors(
+            last, LAMBDA(Int j, int lanes) { store(result + j, load(partials->recent + j, lanes) * factor, lanes); });
     std::fill(result + first, result + last, R::NEUTRAL);
     for (int other = 0; other < thread.count; other++) {
         const Partial &partial = partials[other * step];
@@ -393,7 +409,10 @@ Partial bound_partial(const Map &map, const Slot &slot, const Position &first, c
 }
 
 INLINE Int round_to_lines(Int floats) { return (floats + 15) / 16 * 16; }
-INLINE void fill_scalar(float *to, float x) { UNROLL for (int i = 0; i < MAX_UNROLL; i++) store(to + i * W, all(x)); }
+INLINE void fill_scalar(float *to, float x) {
+    UNROLL for (int i = 0; i < MAX_UNROLL; i++)
+        store(to + i * W, all(x));
+}
 
 // Returns how many operands and results each step requests ahead; none if they may well be in a cache.
 INLINE Int count_prefetches(const Map &map, const Slot *slots, const Step *steps, Int tiles) {
@@ -448,8 +467,9 @@ void run_tiles(const Map &map, Position position, Int tiles, float *registers, P
             float *x = at[step->operands[0]].p;
             if (step->code == LOAD) load_tile(slot, offset, rows, n, x);
             else if (step->code == STORE) store_tile(slot, offset, rows, n, x);
-            else (slot.kind == SUM ? reduce_tile<Sum> : reduce_tile<Maximum>)(slot, offset, rows, n, x,
-                                                                              partials[step->to - operands]);
+            else
+                (slot.kind == SUM ? reduce_tile<Sum> : reduce_tile<Maximum>)(slot, offset, rows, n, x,
+                                                                             partials[step->to - operands]);
         }
     }
 }
@@ -478,8 +498,8 @@ INLINE void run_task(Thread thread, const Map &map, const Slot *results, Partial
 
     Int floats = 0;
     for (Int r = 0; r < map.reductions; r++) {
-        partials[r] = first < last ? bound_partial(map, results[r], start, Position(map, tile_counts, last - 1)) :
-            Partial{};
+        partials[r] =
+            first < last ? bound_partial(map, results[r], start, Position(map, tile_counts, last - 1)) : Partial{};
         floats += 3 * round_to_lines(partials[r].end - partials[r].begin);
     }
     float *registers = thread_scratch(map.register_floats + floats + 1);

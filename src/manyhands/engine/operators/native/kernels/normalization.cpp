@@ -39,7 +39,8 @@ INLINE void prefetch(const float *p, Int place) {
 // Calls f(first channel, lanes) for each vector of a row.
 template <class F> INLINE void for_columns(Int channels, F f) {
     Int j = 0;
-    NO_UNROLL for (; j + W <= channels; j += W) f(j, W);
+    NO_UNROLL for (; j + W <= channels; j += W)
+        f(j, W);
     if (j < channels) f(j, int(channels - j) & (W - 1));
 }
 
@@ -54,22 +55,24 @@ INLINE void sum_blocks(Thread thread, Int rows, Int channels, Sums sums, float *
         const Int end = std::min(first + BLOCK_ROWS, last), block = first * channels;
         std::fill_n(scratch, 2 * sums.width, 0.f);
         const auto add_strip = LAMBDA(Int row, int n) {
-            for_columns(channels, LAMBDA(Int j, int lanes) {
-                Pair sum = terms(block, j, lanes, row * channels + j, row * channels + j * n);
+            for_columns(
+                channels, LAMBDA(Int j, int lanes) {
+                    Pair sum = terms(block, j, lanes, row * channels + j, row * channels + j * n);
                 UNROLL for (int i = 1; i < n; i++) {
-                    const Pair next = terms(block, j, lanes, (row + i) * channels + j, row * channels + j * n + i * W);
-                    sum = {sum.a + next.a, sum.b + next.b};
-                }
-                store(a + j, load(a + j) + sum.a);
-                store(b + j, load(b + j) + sum.b);
-            });
+                        const Pair next =
+                            terms(block, j, lanes, (row + i) * channels + j, row * channels + j * n + i * W);
+                        sum = {sum.a + next.a, sum.b + next.b};
+                    }
+                    store(a + j, load(a + j) + sum.a);
+                    store(b + j, load(b + j) + sum.b);
+                });
         };
         Int row = first;
         for (; row + STRIP_ROWS <= end; row += STRIP_ROWS) add_strip(row, STRIP_ROWS);
         for (; row < end; row++) add_strip(row, 1);
-        for_columns(channels, LAMBDA(Int j, int lanes) {
-            finish(block, j, lanes, end - first, Pair{load(a + j), load(b + j)});
-        });
+        for_columns(
+            channels,
+            LAMBDA(Int j, int lanes) { finish(block, j, lanes, end - first, Pair{load(a + j), load(b + j)}); });
     }
 }
 
@@ -83,8 +86,7 @@ struct Affine {
 // `scale` is 1 / √(variance + eps). Differences from a block's first row, and then from the batch's, do not cancel.
 void batch_norm_statistics(Thread thread, const float *x, Int rows, Int channels, const float *weight,
                            const float *bias, float *running_mean, float *running_variance, double momentum, double eps,
-                           float *mean,
-                           float *scale, float *slope, float *shift, double *partial) {
+                           float *mean, float *scale, float *slope, float *shift, double *partial) {
     const Sums sums(partial, channels);
     const auto terms = LAMBDA(Int block, Int j, int lanes, Int place, Int ahead) {
         prefetch(x, ahead);
@@ -162,21 +164,21 @@ template <bool CLAMPS> KERNEL void differentiate(Thread thread, const Backward &
     }
     if (!b.dx) return;
     for (Int row = thread.first(b.rows), last = thread.last(b.rows); row < last; row++)
-        for_columns(channels, LAMBDA(Int j, int lanes) {
-            const Int place = row * channels + j;
-            const v x = load(b.x + place, lanes), own_slope = load(slope + j);
-            const v gradient = pass(load(b.gradient + place, lanes), x, own_slope, load(shift + j));
-            const v centered = x - load(b.mean + j, lanes);
-            store(b.dx + place, (centered * load(of_x + j) + load(constant + j) + gradient) * own_slope, lanes);
-        });
+        for_columns(
+            channels, LAMBDA(Int j, int lanes) {
+                const Int place = row * channels + j;
+                const v x = load(b.x + place, lanes), own_slope = load(slope + j);
+                const v gradient = pass(load(b.gradient + place, lanes), x, own_slope, load(shift + j));
+                const v centered = x - load(b.mean + j, lanes);
+                store(b.dx + place, (centered * load(of_x + j) + load(constant + j) + gradient) * own_slope, lanes);
+            });
 }
 
 // Unless `low` is NaN, `gradient` is that of the output after a clamp to [low, high]; `high` is NaN for a ReLU.
 // Computing the output again costs less than reading it.
 void batch_norm_backward(Thread thread, const float *gradient, const float *x, Int rows, Int channels,
                          const float *weight, const float *bias, const float *mean, const float *scale, float low,
-                         float high, float *dx,
-                         float *dweight, float *dbias, double *partial) {
+                         float high, float *dx, float *dweight, float *dbias, double *partial) {
     const Backward b{gradient, x, rows, channels, weight, bias, mean, scale, low, high, dx, dweight, dbias, partial};
     std::isnan(low) ? differentiate<false>(thread, b) : differentiate<true>(thread, b);
 }

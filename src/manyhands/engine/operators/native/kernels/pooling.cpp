@@ -10,8 +10,8 @@ namespace {
 struct Axis {
     Int size, source_size;
     const int32_t *starts, *taps;
-    explicit Axis(const int32_t *table) : size(table[0]), source_size(table[1]), starts(table + 2),
-        taps(starts + size + 1) {}
+    explicit Axis(const int32_t *table)
+        : size(table[0]), source_size(table[1]), starts(table + 2), taps(starts + size + 1) {}
 };
 
 // N vectors of one pixel's channels; only a single one may be partial.
@@ -21,9 +21,9 @@ template <int N> struct Piece {
     int h, w, lanes;
 };
 
-template <int N, class F>
-INLINE void for_row(Int place, Int source, int h, Int width, Int channels, int lanes, F f) {
-    NO_UNROLL for (int w = 0; w < width; w++) f(Piece<N>{place + w * channels, source, h, w, lanes});
+template <int N, class F> INLINE void for_row(Int place, Int source, int h, Int width, Int channels, int lanes, F f) {
+    NO_UNROLL for (int w = 0; w < width; w++)
+        f(Piece<N>{place + w * channels, source, h, w, lanes});
 }
 
 // Calls f(Piece) for the thread's rows of the result, or for its channels of a single row.
@@ -49,7 +49,8 @@ template <int N, class F> INLINE void for_taps(const Axis &rows, const Axis &col
     const int first = columns.starts[piece.w], last = columns.starts[piece.w + 1];
     NO_UNROLL for (int r = rows.starts[piece.h], end = rows.starts[piece.h + 1]; r < end; r++) {
         const int row = rows.taps[r] * columns.source_size;
-        NO_UNROLL for (int c = first; c < last; c++) f(row + columns.taps[c], r, c);
+        NO_UNROLL for (int c = first; c < last; c++)
+            f(row + columns.taps[c], r, c);
     }
 }
 
@@ -57,16 +58,19 @@ template <int N, class F> INLINE void for_taps(const Axis &rows, const Axis &col
 void resample(Thread thread, const float *x, float *y, Int batch, Int channels, const int32_t *row_table,
               const int32_t *column_table, const float *row_weights, const float *column_weights) {
     const Axis rows(row_table), columns(column_table);
-    for_pieces(thread, batch, rows, columns, channels, LAMBDA(auto piece) {
-        constexpr int N = piece.VECTORS;
-        v sums[N] = {};
-        for_taps(rows, columns, piece, LAMBDA(int pixel, int r, int c) {
-            const v weight = all(row_weights[r] * column_weights[c]);
+    for_pieces(
+        thread, batch, rows, columns, channels, LAMBDA(auto piece) {
+            constexpr int N = piece.VECTORS;
+            v sums[N] = {};
+            for_taps(
+                rows, columns, piece, LAMBDA(int pixel, int r, int c) {
+                    const v weight = all(row_weights[r] * column_weights[c]);
             UNROLL for (int k = 0; k < N; k++)
-                sums[k] += weight * load(x + piece.source + pixel * channels + k * W, piece.lanes);
+                        sums[k] += weight * load(x + piece.source + pixel * channels + k * W, piece.lanes);
+                });
+        UNROLL for (int k = 0; k < N; k++)
+                store(y + piece.place + k * W, sums[k], piece.lanes);
         });
-        UNROLL for (int k = 0; k < N; k++) store(y + piece.place + k * W, sums[k], piece.lanes);
-    });
 }
 
 // `winners` gets the int32 number of the source's pixel. As in torch the first maximum wins, or the last NaN. With a
@@ -74,44 +78,51 @@ void resample(Thread thread, const float *x, float *y, Int batch, Int channels, 
 void max_pool(Thread thread, const float *x, float *y, float *winners, Int batch, Int channels,
               const int32_t *row_table, const int32_t *column_table, float floor) {
     const Axis rows(row_table), columns(column_table);
-    for_pieces(thread, batch, rows, columns, channels, LAMBDA(auto piece) {
-        constexpr int N = piece.VECTORS;
-        const int first = rows.taps[rows.starts[piece.h]] * columns.source_size + columns.taps[columns.starts[piece.w]];
-        v best[N];
-        vi winner[N];
-        UNROLL for (int k = 0; k < N; k++) best[k] = all(floor), winner[k] = alli(first);
-        for_taps(rows, columns, piece, LAMBDA(int pixel, int, int) {
+    for_pieces(
+        thread, batch, rows, columns, channels, LAMBDA(auto piece) {
+            constexpr int N = piece.VECTORS;
+            const int first =
+                rows.taps[rows.starts[piece.h]] * columns.source_size + columns.taps[columns.starts[piece.w]];
+            v best[N];
+            vi winner[N];
+        UNROLL for (int k = 0; k < N; k++)
+                best[k] = all(floor), winner[k] = alli(first);
+            for_taps(
+                rows, columns, piece, LAMBDA(int pixel, int, int) {
             UNROLL for (int k = 0; k < N; k++) {
-                const v next = load(x + piece.source + pixel * channels + k * W, piece.lanes);
-                const vi wins = (next > best[k]) | (next != next);
-                winner[k] = wins ? alli(pixel) : winner[k];
-                best[k] = wins ? next : best[k];
+                        const v next = load(x + piece.source + pixel * channels + k * W, piece.lanes);
+                        const vi wins = (next > best[k]) | (next != next);
+                        winner[k] = wins ? alli(pixel) : winner[k];
+                        best[k] = wins ? next : best[k];
+                    }
+                });
+        UNROLL for (int k = 0; k < N; k++) {
+                store(y + piece.place + k * W, best[k], piece.lanes);
+                store(winners + piece.place + k * W, (v)winner[k], piece.lanes);
             }
         });
-        UNROLL for (int k = 0; k < N; k++) {
-            store(y + piece.place + k * W, best[k], piece.lanes);
-            store(winners + piece.place + k * W, (v)winner[k], piece.lanes);
-        }
-    });
 }
 
 // The tables are the transposed ones.
 void max_pool_backward(Thread thread, const float *gradient, const float *winners, float *dx, Int batch, Int channels,
                        const int32_t *row_table, const int32_t *column_table) {
     const Axis rows(row_table), columns(column_table);
-    for_pieces(thread, batch, rows, columns, channels, LAMBDA(auto piece) {
-        constexpr int N = piece.VECTORS;
-        const vi own = alli(piece.h * columns.size + piece.w);
-        v sums[N] = {};
-        for_taps(rows, columns, piece, LAMBDA(int pixel, int, int) {
+    for_pieces(
+        thread, batch, rows, columns, channels, LAMBDA(auto piece) {
+            constexpr int N = piece.VECTORS;
+            const vi own = alli(piece.h * columns.size + piece.w);
+            v sums[N] = {};
+            for_taps(
+                rows, columns, piece, LAMBDA(int pixel, int, int) {
             UNROLL for (int k = 0; k < N; k++) {
-                const Int place = piece.source + pixel * channels + k * W;
-                const v sum = sums[k] + load(gradient + place, piece.lanes);
-                sums[k] = (vi)load(winners + place, piece.lanes) == own ? sum : sums[k];
-            }
+                        const Int place = piece.source + pixel * channels + k * W;
+                        const v sum = sums[k] + load(gradient + place, piece.lanes);
+                        sums[k] = (vi)load(winners + place, piece.lanes) == own ? sum : sums[k];
+                    }
+                });
+        UNROLL for (int k = 0; k < N; k++)
+                store(dx + piece.place + k * W, sums[k], piece.lanes);
         });
-        UNROLL for (int k = 0; k < N; k++) store(dx + piece.place + k * W, sums[k], piece.lanes);
-    });
 }
 
 // Torch's indices, which are dense in either layout. Usually nobody reads them, and this instruction is dropped.

@@ -1,7 +1,7 @@
 // What softmax, layer normalization and attention share.
 #pragma once
-#include "simd/lanes.h"
 #include "simd/functions.h"
+#include "simd/lanes.h"
 
 // What a softmax subtracts, given the maximum. If a row of −∞ `is_safe`, it gets zeros; otherwise NaN.
 INLINE v choose_shift(v maximum, bool is_safe) {
@@ -45,9 +45,10 @@ template <int V> struct Row {
         Int j = 0;
         while (j + 4 * W <= end) {
             v parts[4];
-            UNROLL for (v &part : parts) part = all(Combine::NEUTRAL);
-            NO_UNROLL for (const Int stop = std::min(end, j + BLOCK); j + 4 * W <= stop; j += 4 * W)
-                UNROLL for (int i = 0; i < 4; i++) parts[i] = combine(parts[i], f(j + i * W, Whole{}));
+            UNROLL for (v &part : parts)
+                part = all(Combine::NEUTRAL);
+            NO_UNROLL for (const Int stop = std::min(end, j + BLOCK); j + 4 * W <= stop; j += 4 * W) UNROLL
+                for (int i = 0; i < 4; i++) parts[i] = combine(parts[i], f(j + i * W, Whole{}));
             total = combine(total, combine(combine(parts[0], parts[1]), combine(parts[2], parts[3])));
         }
         UNROLL for (int i = 0; i < 3; i++)
@@ -56,12 +57,13 @@ template <int V> struct Row {
     }
 
     // Lane r of the result combines the values of f(r, place, access) over row r, for up to W rows.
-    template <class Combine, class F> __attribute__((always_inline)) v reduce_rows(int rows, Combine combine,
-                                                                                   F f) const {
+    template <class Combine, class F>
+    __attribute__((always_inline)) v reduce_rows(int rows, Combine combine, F f) const {
         v totals[W];
         NO_UNROLL for (int r = 0; r < rows; r++)
             totals[r] = reduce(combine, LAMBDA(Int j, auto access) { return f(r, j, access); });
-        NO_UNROLL for (int r = rows; r < W; r++) totals[r] = totals[0];
+        NO_UNROLL for (int r = rows; r < W; r++)
+            totals[r] = totals[0];
         return reduce_each(totals, combine);
     }
 

@@ -14,7 +14,8 @@ struct ResamplingAxis {
     template <class F> void for_taps(Int i, F f) const {
         const Int start = i * stride - padding, last = source - 1;
         const auto average = [&](Int begin, Int end, Int count) {
-            NO_UNROLL for (Int place = begin; place < end; place++) f(place, 1. / (count ? count : end - begin));
+            NO_UNROLL for (Int place = begin; place < end; place++)
+                f(place, 1. / (count ? count : end - begin));
         };
         switch (kind) {
         case MAX_POOL:
@@ -26,19 +27,23 @@ struct ResamplingAxis {
             const Int count = divisor ? divisor : counts_padding ? end - start : 0;
             return average(std::max<Int>(start, 0), std::min(end, source), count);
         }
-        case ADAPTIVE_POOL: return average(i * source / size, ((i + 1) * source + size - 1) / size, 0);
-        case NEAREST: return f(i * source / size, 1);
+        case ADAPTIVE_POOL:
+            return average(i * source / size, ((i + 1) * source + size - 1) / size, 0);
+        case NEAREST:
+            return f(i * source / size, 1);
         case LINEAR:
         case ALIGNED_LINEAR: {
             if (source == size) return f(i, 1);
-            const double position = kind == LINEAR ? std::max((i + .5) * source / size - .5, 0.) :
-                double(i * last) / std::max<Int>(size - 1, 1);
+            const double position = kind == LINEAR ? std::max((i + .5) * source / size - .5, 0.)
+                                                   : double(i * last) / std::max<Int>(size - 1, 1);
             const Int left = std::min(Int(position), last);
             f(left, 1 - (position - left));
             return f(std::min(left + 1, last), position - left);
         }
-        case REFLECTION: return f(last - std::abs(last - std::abs(start)), 1);
-        case REPLICATION: return f(std::clamp<Int>(start, 0, last), 1);
+        case REFLECTION:
+            return f(last - std::abs(last - std::abs(start)), 1);
+        case REPLICATION:
+            return f(std::clamp<Int>(start, 0, last), 1);
         }
     }
 };

@@ -20,7 +20,7 @@
 #include "runtime/team.h"
 
 // MKL's vmsSqrt(n, from, to, mode); null where torch has no MKL and takes the nearest number.
-using Roots = void (*)(int, const float*, float*, int64_t);
+using Roots = void (*)(int, const float *, float *, int64_t);
 
 namespace {
 
@@ -36,12 +36,11 @@ inline float lerp(float a, float b, float weight) {
 }
 
 // The gradient with weight decay in it.
-template <bool decays>
-inline float decayed(float gradient, float theta, float decay) {
+template <bool decays> inline float decayed(float gradient, float theta, float decay) {
     return decays ? fma(decay, theta, gradient) : gradient;
 }
 
-void take_roots(Roots roots, const float* of, float* to, int64_t n) {
+void take_roots(Roots roots, const float *of, float *to, int64_t n) {
     if (!roots) {
         for (int64_t i = 0; i < n; ++i) to[i] = __builtin_sqrtf(of[i]);
         return;
@@ -56,13 +55,12 @@ void take_roots(Roots roots, const float* of, float* to, int64_t n) {
 }
 
 // `work(first element, how many)` for one block after the other.
-template <class Work>
-inline void in_blocks(int64_t n, Work work) {
+template <class Work> inline void in_blocks(int64_t n, Work work) {
     for (int64_t at = 0; at < n; at += BLOCK) work(at, n - at < BLOCK ? n - at : BLOCK);
 }
 
 // Whether all numbers are +0. Most blocks that are not show it at once.
-inline bool are_zeros(const float* x, int64_t n) {
+inline bool are_zeros(const float *x, int64_t n) {
     const auto read = [x](int64_t i) { return __builtin_bit_cast(uint32_t, x[i]); };
     uint32_t bits = read(0) | read(n - 1);
     if (bits) return false;
@@ -73,7 +71,7 @@ inline bool are_zeros(const float* x, int64_t n) {
 enum class Momentum { none, first, heavy, nesterov_first, nesterov };
 
 template <Momentum kind, bool decays>
-void sgd(float* __restrict theta, const float* __restrict gradient, float* __restrict buffer, int64_t n, float rate,
+void sgd(float *__restrict theta, const float *__restrict gradient, float *__restrict buffer, int64_t n, float rate,
          float decay, float momentum, float taken) {
     constexpr bool first = kind == Momentum::first || kind == Momentum::nesterov_first;
     constexpr bool ahead = kind == Momentum::nesterov || kind == Momentum::nesterov_first;
@@ -89,25 +87,25 @@ void sgd(float* __restrict theta, const float* __restrict gradient, float* __res
 }
 
 template <bool decays>
-void sgd(Momentum kind, float* theta, const float* gradient, float* buffer, int64_t n, float rate, float decay,
+void sgd(Momentum kind, float *theta, const float *gradient, float *buffer, int64_t n, float rate, float decay,
          float momentum, float taken) {
     switch (kind) {
-        case Momentum::none:
-            return sgd<Momentum::none, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
-        case Momentum::first:
-            return sgd<Momentum::first, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
-        case Momentum::heavy:
-            return sgd<Momentum::heavy, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
-        case Momentum::nesterov_first:
-            return sgd<Momentum::nesterov_first, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
-        case Momentum::nesterov:
-            return sgd<Momentum::nesterov, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
+    case Momentum::none:
+        return sgd<Momentum::none, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
+    case Momentum::first:
+        return sgd<Momentum::first, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
+    case Momentum::heavy:
+        return sgd<Momentum::heavy, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
+    case Momentum::nesterov_first:
+        return sgd<Momentum::nesterov_first, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
+    case Momentum::nesterov:
+        return sgd<Momentum::nesterov, decays>(theta, gradient, buffer, n, rate, decay, momentum, taken);
     }
 }
 
 template <bool decays, bool amsgrad>
-void adam(Roots roots, float* __restrict theta, const float* __restrict gradient, float* __restrict first,
-          float* __restrict second, float* __restrict largest, int64_t n, float shrink, float decay, float weight1,
+void adam(Roots roots, float *__restrict theta, const float *__restrict gradient, float *__restrict first,
+          float *__restrict second, float *__restrict largest, int64_t n, float shrink, float decay, float weight1,
           float beta2, float weight2, float correction, float eps, float rate) {
     // An embedding's rows that have never had a gradient only decay, and their state is not written.
     const bool is_plain = !decays && !amsgrad && eps > 0 && correction > 0 && rate >= 0 && rate < __builtin_inff();
@@ -127,7 +125,7 @@ void adam(Roots roots, float* __restrict theta, const float* __restrict gradient
 }
 
 template <bool decays>
-void adagrad(Roots roots, float* __restrict theta, const float* __restrict gradient, float* __restrict squares,
+void adagrad(Roots roots, float *__restrict theta, const float *__restrict gradient, float *__restrict squares,
              int64_t n, float rate, float decay, float eps) {
     for (int64_t i = 0; i < n; ++i) {
         const float g = decayed<decays>(gradient[i], theta[i], decay);
@@ -142,8 +140,8 @@ void adagrad(Roots roots, float* __restrict theta, const float* __restrict gradi
 }
 
 template <bool decays, bool heavy, bool centered>
-void rmsprop(Roots roots, float* __restrict theta, const float* __restrict gradient, float* __restrict squares,
-             float* __restrict buffer, float* __restrict mean, int64_t n, float rate, float decay, float alpha,
+void rmsprop(Roots roots, float *__restrict theta, const float *__restrict gradient, float *__restrict squares,
+             float *__restrict buffer, float *__restrict mean, int64_t n, float rate, float decay, float alpha,
              float weight, float eps, float momentum) {
     float variance[BLOCK], size[BLOCK];
     variance[0] = 0;  // the compiler does not see that n > 0
@@ -168,8 +166,8 @@ void rmsprop(Roots roots, float* __restrict theta, const float* __restrict gradi
 }
 
 template <bool decays>
-void adadelta(Roots roots, float* __restrict theta, const float* __restrict gradient, float* __restrict squares,
-              float* __restrict changes, int64_t n, float rate, float decay, float rho, float weight, float eps) {
+void adadelta(Roots roots, float *__restrict theta, const float *__restrict gradient, float *__restrict squares,
+              float *__restrict changes, int64_t n, float rate, float decay, float rho, float weight, float eps) {
     float size[BLOCK], reach[BLOCK];
     size[0] = reach[0] = 0;  // the compiler does not see that n > 0
     for (int64_t i = 0; i < n; ++i) {
@@ -188,13 +186,13 @@ void adadelta(Roots roots, float* __restrict theta, const float* __restrict grad
     }
 }
 
-inline float* from(float* vector, int64_t at) { return vector ? vector + at : nullptr; }
+inline float *from(float *vector, int64_t at) { return vector ? vector + at : nullptr; }
 
 }  // namespace
 
 // Without momentum there is no buffer; `first`: it begins with this gradient. `taken` is 1 − dampening.
-EXPORT void mh_sgd(float* theta, const float* gradient, float* buffer, int64_t n, int first, int nesterov,
-                      float rate, float decay, float momentum, float taken) {
+EXPORT void mh_sgd(float *theta, const float *gradient, float *buffer, int64_t n, int first, int nesterov, float rate,
+                   float decay, float momentum, float taken) {
     const Momentum kind = !buffer    ? Momentum::none
                           : nesterov ? (first ? Momentum::nesterov_first : Momentum::nesterov)
                                      : (first ? Momentum::first : Momentum::heavy);
@@ -202,9 +200,9 @@ EXPORT void mh_sgd(float* theta, const float* gradient, float* buffer, int64_t n
 }
 
 // `shrink` is for decoupled decay, else 1; `decay` for decay in the gradient, else 0; `largest` is AMSGrad's, or null.
-EXPORT void mh_adam(Roots roots, float* theta, const float* gradient, float* first, float* second, float* largest,
-                       int64_t n, float shrink, float decay, float weight1, float beta2, float weight2,
-                       float correction, float eps, float rate) {
+EXPORT void mh_adam(Roots roots, float *theta, const float *gradient, float *first, float *second, float *largest,
+                    int64_t n, float shrink, float decay, float weight1, float beta2, float weight2, float correction,
+                    float eps, float rate) {
     const auto run = decay != 0 ? (largest ? adam<true, true> : adam<true, false>)
                                 : (largest ? adam<false, true> : adam<false, false>);
     in_blocks(n, [=](int64_t at, int64_t count) {
@@ -213,8 +211,8 @@ EXPORT void mh_adam(Roots roots, float* theta, const float* gradient, float* fir
     });
 }
 
-EXPORT void mh_adagrad(Roots roots, float* theta, const float* gradient, float* squares, int64_t n, float rate,
-                          float decay, float eps) {
+EXPORT void mh_adagrad(Roots roots, float *theta, const float *gradient, float *squares, int64_t n, float rate,
+                       float decay, float eps) {
     const auto run = decay != 0 ? adagrad<true> : adagrad<false>;
     in_blocks(n, [=](int64_t at, int64_t count) {
         run(roots, theta + at, gradient + at, squares + at, count, rate, decay, eps);
@@ -222,8 +220,8 @@ EXPORT void mh_adagrad(Roots roots, float* theta, const float* gradient, float* 
 }
 
 // `buffer` is null without momentum, `mean` unless centered; `weight` is 1 − alpha.
-EXPORT void mh_rmsprop(Roots roots, float* theta, const float* gradient, float* squares, float* buffer, float* mean,
-                          int64_t n, float rate, float decay, float alpha, float weight, float eps, float momentum) {
+EXPORT void mh_rmsprop(Roots roots, float *theta, const float *gradient, float *squares, float *buffer, float *mean,
+                       int64_t n, float rate, float decay, float alpha, float weight, float eps, float momentum) {
     const auto of = [=](auto decays) {
         constexpr bool d = decltype(decays)::value;
         return buffer ? (mean ? rmsprop<d, true, true> : rmsprop<d, true, false>)
@@ -237,7 +235,7 @@ EXPORT void mh_rmsprop(Roots roots, float* theta, const float* gradient, float* 
 }
 
 // `weight` is 1 − rho.
-EXPORT void mh_adadelta(Roots roots, float* theta, const float* gradient, float* squares, float* changes, int64_t n,
+EXPORT void mh_adadelta(Roots roots, float *theta, const float *gradient, float *squares, float *changes, int64_t n,
                         float rate, float decay, float rho, float weight, float eps) {
     const auto run = decay != 0 ? adadelta<true> : adadelta<false>;
     in_blocks(n, [=](int64_t at, int64_t count) {
@@ -283,63 +281,63 @@ struct Entry {
 };
 
 // Updates `n` elements of one parameter, from `at` on. Python's arithmetic on the options is repeated in double.
-void update_range(Rule rule, Roots roots, const Entry& entry, const Options& options, float* const* addresses,
-                  const float* gradient, int64_t at, int64_t n) {
+void update_range(Rule rule, Roots roots, const Entry &entry, const Options &options, float *const *addresses,
+                  const float *gradient, int64_t at, int64_t n) {
     const auto find = [=](int64_t position) { return position < 0 ? nullptr : addresses[position] + at; };
-    float* theta = find(entry.theta);
-    float* state[] = {find(entry.state[0]), find(entry.state[1]), find(entry.state[2])};
+    float *theta = find(entry.theta);
+    float *state[] = {find(entry.state[0]), find(entry.state[1]), find(entry.state[2])};
     const double step = entry.step < 0 ? 0 : *addresses[entry.step];
     switch (rule) {
-        case Rule::sgd: {
-            const auto& o = options.sgd;
-            return mh_sgd(theta, gradient, state[0], n, entry.is_new, o.nesterov != 0, o.lr, o.weight_decay, o.momentum,
-                          1 - o.dampening);
-        }
-        case Rule::adam: {
-            const auto& o = options.adam;
-            const bool is_decoupled = o.decoupled_weight_decay != 0 && o.weight_decay != 0;
-            return mh_adam(roots, theta, gradient, state[0], state[1], state[2], n,
-                           is_decoupled ? 1 - o.lr * o.weight_decay : 1, is_decoupled ? 0 : o.weight_decay, 1 - o.beta1,
-                           o.beta2, 1 - o.beta2, std::pow(1 - std::pow(o.beta2, step), 0.5), o.eps,
-                           o.lr / (1 - std::pow(o.beta1, step)));
-        }
-        case Rule::rmsprop: {
-            const auto& o = options.rmsprop;
-            return mh_rmsprop(roots, theta, gradient, state[0], state[1], state[2], n, o.lr, o.weight_decay, o.alpha,
-                              1 - o.alpha, o.eps, o.momentum);
-        }
-        case Rule::adagrad: {
-            const auto& o = options.adagrad;
-            return mh_adagrad(roots, theta, gradient, state[0], n, o.lr / (1 + (step - 1) * o.lr_decay), o.weight_decay,
-                              o.eps);
-        }
-        case Rule::adadelta: {
-            const auto& o = options.adadelta;
-            return mh_adadelta(roots, theta, gradient, state[0], state[1], n, o.lr, o.weight_decay, o.rho, 1 - o.rho,
-                               o.eps);
-        }
+    case Rule::sgd: {
+        const auto &o = options.sgd;
+        return mh_sgd(theta, gradient, state[0], n, entry.is_new, o.nesterov != 0, o.lr, o.weight_decay, o.momentum,
+                      1 - o.dampening);
+    }
+    case Rule::adam: {
+        const auto &o = options.adam;
+        const bool is_decoupled = o.decoupled_weight_decay != 0 && o.weight_decay != 0;
+        return mh_adam(roots, theta, gradient, state[0], state[1], state[2], n,
+                       is_decoupled ? 1 - o.lr * o.weight_decay : 1, is_decoupled ? 0 : o.weight_decay, 1 - o.beta1,
+                       o.beta2, 1 - o.beta2, std::pow(1 - std::pow(o.beta2, step), 0.5), o.eps,
+                       o.lr / (1 - std::pow(o.beta1, step)));
+    }
+    case Rule::rmsprop: {
+        const auto &o = options.rmsprop;
+        return mh_rmsprop(roots, theta, gradient, state[0], state[1], state[2], n, o.lr, o.weight_decay, o.alpha,
+                          1 - o.alpha, o.eps, o.momentum);
+    }
+    case Rule::adagrad: {
+        const auto &o = options.adagrad;
+        return mh_adagrad(roots, theta, gradient, state[0], n, o.lr / (1 + (step - 1) * o.lr_decay), o.weight_decay,
+                          o.eps);
+    }
+    case Rule::adadelta: {
+        const auto &o = options.adadelta;
+        return mh_adadelta(roots, theta, gradient, state[0], state[1], n, o.lr, o.weight_decay, o.rho, 1 - o.rho,
+                           o.eps);
+    }
     }
 }
 
 }  // namespace
 
 // One step of an optimizer. Results do not depend on the threads, which take the parts of a large model from a counter.
-EXPORT void mh_update(Rule rule, Roots roots, const Entry* entries, int64_t count, float* const* addresses,
-                      const double* all_options, int threads) {
+EXPORT void mh_update(Rule rule, Roots roots, const Entry *entries, int64_t count, float *const *addresses,
+                      const double *all_options, int threads) {
     int64_t total = 0;
-    for (const Entry* entry = entries; entry < entries + count; ++entry) {
+    for (const Entry *entry = entries; entry < entries + count; ++entry) {
         total += entry->size;
         if (entry->step >= 0) *addresses[entry->step] += 1;
     }
     const auto update_part = [&](Share member) {
         int64_t before = 0;
-        for (const Entry* entry = entries; entry < entries + count; before += entry++->size) {
+        for (const Entry *entry = entries; entry < entries + count; before += entry++->size) {
             const int64_t first = std::max<int64_t>(member.first(total) - before, 0);
             const int64_t last = std::min(member.last(total) - before, entry->size);
             if (first >= last) continue;
             Options options;
             memcpy(&options, all_options + entry->options, sizeof options);
-            const float* gradient = addresses[entry->gradient];
+            const float *gradient = addresses[entry->gradient];
             if (options.any.maximize == 0) {
                 update_range(rule, roots, *entry, options, addresses, gradient + first, first, last - first);
                 continue;
@@ -357,7 +355,7 @@ EXPORT void mh_update(Rule rule, Roots roots, const Entry* entries, int64_t coun
 }
 
 // Whether no two of the tensors share memory, and each with elements has memory.
-EXPORT int mh_are_disjoint(const uintptr_t* addresses, const int64_t* sizes, int64_t count) {
+EXPORT int mh_are_disjoint(const uintptr_t *addresses, const int64_t *sizes, int64_t count) {
     struct Range {
         uintptr_t begin, end;
     };
@@ -381,8 +379,7 @@ constexpr int LANES = 64;
 
 // Calls work(number of the chunk, its first element, its size) for this member's share of the chunks of all tensors.
 template <class Work>
-void for_chunks(Share member, float* const* addresses, const int64_t* sizes, int64_t count, int64_t chunks,
-                Work work) {
+void for_chunks(Share member, float *const *addresses, const int64_t *sizes, int64_t count, int64_t chunks, Work work) {
     const int64_t first = member.first(chunks), last = member.last(chunks);
     int64_t chunk = 0;
     for (int64_t i = 0; i < count; ++i)
@@ -390,13 +387,13 @@ void for_chunks(Share member, float* const* addresses, const int64_t* sizes, int
             if (first <= chunk && chunk < last) work(chunk, addresses[i] + at, std::min(CHUNK, sizes[i] - at));
 }
 
-int64_t count_chunks(const int64_t* sizes, int64_t count) {
+int64_t count_chunks(const int64_t *sizes, int64_t count) {
     int64_t chunks = 0;
     for (int64_t i = 0; i < count; ++i) chunks += (sizes[i] + CHUNK - 1) / CHUNK;
     return chunks;
 }
 
-double sum_squares(const float* x, int64_t n) {
+double sum_squares(const float *x, int64_t n) {
     float sums[LANES] = {};
     int64_t at = 0;
     for (; at + LANES <= n; at += LANES)
@@ -411,35 +408,36 @@ double sum_squares(const float* x, int64_t n) {
 
 // The 2-norm of all elements. It depends neither on the threads nor on the instruction set, so that workers with equal
 // gradients clip alike. As in torch, it is infinite if its square is too large for a float.
-EXPORT float mh_total_norm(float* const* addresses, const int64_t* sizes, int64_t count, int threads) {
+EXPORT float mh_total_norm(float *const *addresses, const int64_t *sizes, int64_t count, int threads) {
     const int64_t chunks = count_chunks(sizes, count);
     Array<double> sums;
     sums.resize(chunks);
     team(threads, [&](Share member) {
         for_chunks(member, addresses, sizes, count, chunks,
-                   [&](int64_t chunk, const float* x, int64_t n) { sums.data[chunk] = sum_squares(x, n); });
+                   [&](int64_t chunk, const float *x, int64_t n) { sums.data[chunk] = sum_squares(x, n); });
     });
     double sum = 0;
     for (int64_t chunk = 0; chunk < chunks; ++chunk) sum += sums.data[chunk];
     return sum > __FLT_MAX__ ? __builtin_inff() : float(std::sqrt(sum));
 }
 
-EXPORT void mh_zero(float* const* addresses, const int64_t* sizes, int64_t count, int threads) {
+EXPORT void mh_zero(float *const *addresses, const int64_t *sizes, int64_t count, int threads) {
     const int64_t chunks = count_chunks(sizes, count);
     team(threads, [&](Share member) {
-        for_chunks(member, addresses, sizes, count, chunks, [](int64_t, float* x, int64_t n) { std::fill_n(x, n, 0.f); });
+        for_chunks(member, addresses, sizes, count, chunks,
+                   [](int64_t, float *x, int64_t n) { std::fill_n(x, n, 0.f); });
     });
 }
 
 // Multiplies all elements by min(max_norm / (norm + 1e-6), 1), rounded as in torch.
-EXPORT void mh_clip(float* const* addresses, const int64_t* sizes, int64_t count, float max_norm, float norm,
+EXPORT void mh_clip(float *const *addresses, const int64_t *sizes, int64_t count, float max_norm, float norm,
                     int threads) {
     const float factor = 1 / (norm + 1e-6f) * max_norm;
     if (factor >= 1) return;
     const bool keeps_zeros = factor >= 0;
     const int64_t chunks = count_chunks(sizes, count);
     team(threads, [&](Share member) {
-        for_chunks(member, addresses, sizes, count, chunks, [=](int64_t, float* x, int64_t n) {
+        for_chunks(member, addresses, sizes, count, chunks, [=](int64_t, float *x, int64_t n) {
             in_blocks(n, [=](int64_t at, int64_t size) {
                 if (keeps_zeros && are_zeros(x + at, size)) return;
                 for (int64_t i = at; i < at + size; ++i) x[i] *= factor;

@@ -11,9 +11,9 @@ namespace {
 
 constexpr int LEVELS = 127;
 constexpr int64_t ROWS = 4, PANEL = 2 * W;  // a tile of sums
-constexpr int64_t GROUP = 4;                // bytes in a lane
-constexpr int64_t BLOCK_B = 128 * 1024;     // samples that stay in the L2 cache while the weights pass
-constexpr int64_t STACK_B = 16 * 1024;      // as in fixed_point.py
+constexpr int64_t GROUP = 4;  // bytes in a lane
+constexpr int64_t BLOCK_B = 128 * 1024;  // samples that stay in the L2 cache while the weights pass
+constexpr int64_t STACK_B = 16 * 1024;  // as in fixed_point.py
 // A Zen 3 reads four streams from its L3 cache up to 1.7 times as fast as one, with or without prefetches.
 constexpr int64_t STREAMS = 4, STEP = STREAMS * GROUP;
 // The maximum of rows that are watched for changes, and the minimum of floats in each. A row costs a TLB miss:
@@ -69,7 +69,7 @@ struct QuantizedWeights {
 
     QuantizedWeights(int64_t in, int64_t out)
         : in(in), out(out), depth(round_up(in, STEP)), columns(round_up(out, PANEL)),
-            runs(std::min(out, MAX_WATCHED_ROWS)),
+          runs(std::min(out, MAX_WATCHED_ROWS)),
           run(std::min(in, round_up((in + runs - 1) / runs, MIN_WATCHED_FLOATS))) {}
     QuantizedWeights(int64_t in, int64_t out, int8_t *memory) : QuantizedWeights(in, out) {
         levels = memory, scales = (double *)(levels + columns * depth);
@@ -109,9 +109,8 @@ void quantize_row(const float *row, int64_t n, const QuantizedWeights w) {
 bool has_changed(const float *weight, const QuantizedWeights &w) {
     bool changed = false;
     w.for_watched(weight, [](const float *now, const float *) { __builtin_prefetch(now); });
-    w.for_watched(weight, [&](const float *now, const float *copy) {
-        changed |= memcmp(now, copy, w.run * sizeof(float)) != 0;
-    });
+    w.for_watched(
+        weight, [&](const float *now, const float *copy) { changed |= memcmp(now, copy, w.run * sizeof(float)) != 0; });
     return changed;
 }
 
@@ -133,8 +132,8 @@ Sample quantize_sample(const float *x, int64_t in, int8_t *levels) {
 template <int R> KERNEL void tile(const int8_t *x, const QuantizedWeights &w, int64_t first, int32_t (*totals)[PANEL]) {
     const int8_t *panel = w.at(first, 0);
     vi total[R][2] = {};
-    NO_UNROLL for (int64_t k = 0; k < w.depth; k += STEP, panel += GROUP * PANEL)
-        UNROLL for (int s = 0; s < STREAMS; s++) {
+    NO_UNROLL for (int64_t k = 0; k < w.depth; k += STEP, panel += GROUP * PANEL) UNROLL
+        for (int s = 0; s < STREAMS; s++) {
             const float *vectors = (const float *)(panel + s * w.stream_B());
             vi left = (vi)load(vectors), right = (vi)load(vectors + W);
             HOLD(left);
@@ -149,8 +148,8 @@ template <int R> KERNEL void tile(const int8_t *x, const QuantizedWeights &w, in
                 }
             }
         }
-    UNROLL for (int r = 0; r < R; r++)
-        UNROLL for (int n = 0; n < 2; n++) store((float *)totals[r] + n * W, (v)total[r][n]);
+    UNROLL for (int r = 0; r < R; r++) UNROLL
+        for (int n = 0; n < 2; n++) store((float *)totals[r] + n * W, (v)total[r][n]);
 }
 constexpr decltype(&tile<1>) TILES[ROWS] = {tile<1>, tile<2>, tile<3>, tile<4>};
 

@@ -21,18 +21,18 @@ INLINE uint64_t find_nonzero(v x) {
 template <class F> INLINE void for_nonzero(const float *x, const float *next, Int first, Int last, F f) {
     for (Int k = first; k < last; k += 64) {
         uint64_t bits = 0;
-        for_vectors(std::min<Int>(64, last - k), LAMBDA(Int j, int lanes) {
-            __builtin_prefetch(next + k + j, 0, 2);
-            bits |= find_nonzero(load(x + k + j, lanes)) << j;
-        });
+        for_vectors(
+            std::min<Int>(64, last - k), LAMBDA(Int j, int lanes) {
+                __builtin_prefetch(next + k + j, 0, 2);
+                bits |= find_nonzero(load(x + k + j, lanes)) << j;
+            });
         for (; bits; bits &= bits - 1) f(k + __builtin_ctzll(bits));
     }
 }
 
 INLINE void add_row(Int n, float factor, const float *from, float *to) {
-    for_vectors(n, LAMBDA(Int j, int lanes) {
-        store(to + j, load(to + j, lanes) + factor * load(from + j, lanes), lanes);
-    });
+    for_vectors(
+        n, LAMBDA(Int j, int lanes) { store(to + j, load(to + j, lanes) + factor * load(from + j, lanes), lanes); });
 }
 
 // C = X·B, where X is rows × depth. All are contiguous.
@@ -40,9 +40,8 @@ void sparse_product(Thread thread, Int rows, Int depth, Int columns, const float
     for (Int i = thread.first(rows), end = thread.last(rows); i < end; i++) {
         const float *row = x + i * depth;
         std::fill_n(c + i * columns, columns, 0.0f);
-        for_nonzero(row, row + depth, 0, depth, LAMBDA(Int k) {
-            add_row(columns, row[k], b + k * columns, c + i * columns);
-        });
+        for_nonzero(
+            row, row + depth, 0, depth, LAMBDA(Int k) { add_row(columns, row[k], b + k * columns, c + i * columns); });
     }
 }
 
@@ -56,9 +55,9 @@ void sparse_transposed_product(Thread thread, Int rows, Int depth, Int columns, 
         std::fill_n(sums, size, 0.0f);
         for (Int i = top; i < std::min(rows, top + BLOCK); i++) {
             const float *row = x + i * depth;
-            for_nonzero(row, row + depth, first, last, LAMBDA(Int k) {
-                add_row(columns, row[k], b + i * columns, sums + (k - first) * columns);
-            });
+            for_nonzero(
+                row, row + depth, first, last,
+                LAMBDA(Int k) { add_row(columns, row[k], b + i * columns, sums + (k - first) * columns); });
         }
         if (top) add_row(size, 1, sums, c + first * columns);
     }

@@ -39,16 +39,18 @@ template <int R, int N> KERNEL void tiles(Index count, Index K, const Left &A, c
     for (Index m = 0; m < count * R; m += R) {
         v sums[R][N] = {};
         const float *a = A.data + m * row, *b = B.data;
-        UNROLL for (int r = 0; r < R; r++)
-            UNROLL for (int n = 0; n < N; n += 16 / W) __builtin_prefetch(C.data + (m + r) * C.row + n * W, 1);
+        UNROLL for (int r = 0; r < R; r++) UNROLL
+            for (int n = 0; n < N; n += 16 / W) __builtin_prefetch(C.data + (m + r) * C.row + n * W, 1);
         _Pragma("GCC unroll 4") for (Index left = K; left; left--) {
             if constexpr (R < N) {  // the registers hold the sums, the fewer of the factors, and one of the others
                 v numbers[R];
-                UNROLL for (int r = 0; r < R; r++) numbers[r] = all(a[r * row]);
+                UNROLL for (int r = 0; r < R; r++)
+                    numbers[r] = all(a[r * row]);
                 UNROLL for (int n = 0; n < N; n++) {
                     v weights = load(b + n * vector);
                     HOLD(weights);
-                    UNROLL for (int r = 0; r < R; r++) sums[r][n] += numbers[r] * weights;
+                    UNROLL for (int r = 0; r < R; r++)
+                        sums[r][n] += numbers[r] * weights;
                 }
             } else {
                 v weights[N];
@@ -58,17 +60,18 @@ template <int R, int N> KERNEL void tiles(Index count, Index K, const Left &A, c
                 }
                 UNROLL for (int r = 0; r < R; r++) {
                     const v number = all(a[r * row]);
-                    UNROLL for (int n = 0; n < N; n++) sums[r][n] += number * weights[n];
+                    UNROLL for (int n = 0; n < N; n++)
+                        sums[r][n] += number * weights[n];
                 }
             }
             a += a_depth, b += b_depth;
         }
         const Result c = C.from(m, 0);
-        if (c.start)
-            UNROLL for (int r = 0; r < R; r++)
-                UNROLL for (int n = 0; n < N; n++) sums[r][n] += load(c.start + r * c.start_row + n * W);
-        UNROLL for (int r = 0; r < R; r++)
-            UNROLL for (int n = 0; n < N; n++) store(c.data + r * c.row + n * W, sums[r][n]);
+        if (c.start) UNROLL
+            for (int r = 0; r < R; r++) UNROLL
+                for (int n = 0; n < N; n++) sums[r][n] += load(c.start + r * c.start_row + n * W);
+        UNROLL for (int r = 0; r < R; r++) UNROLL
+            for (int n = 0; n < N; n++) store(c.data + r * c.row + n * W, sums[r][n]);
     }
 }
 

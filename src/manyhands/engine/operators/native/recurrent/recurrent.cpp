@@ -6,8 +6,8 @@
 // divide the chunks. The order of every sum is fixed by the `Call`, however many threads the runtime provides.
 #include <new>
 
-#include "runtime/program.h"
 #include "recurrent/stack.h"
+#include "runtime/program.h"
 
 namespace recurrent {
 namespace {
@@ -245,7 +245,7 @@ struct Chunk {
             float *from = operand(INPUT, row) + own.first;
             float *to = (layer ? s.between + s.row(t, b) * s.P : s.at(s.dx, t, b)) + own.first;
             if (const float *mask = s.mask(layer, t, b)) multiply(own.unpadded, mask + own.first, from);
-            !layer && s.reverse ? add(own.unpadded, from, 1, to) : copy(own.unpadded, from, to);
+            !layer &&s.reverse ? add(own.unpadded, from, 1, to) : copy(own.unpadded, from, to);
         });
     }
 };

@@ -24,16 +24,16 @@ struct Call {
     Mode mode;
     Index layers, inputs, hidden, batch;
     Index threads, parts, is_wavefront, chunk;  // parts of the batch; steps in a chunk
-    Index runs_forward, runs_backward;          // which forms of the weights the scratch holds
-    Index reverse, first, last;                 // the steps [first, last), from the last one down if `reverse`
-    Index keeps, tape_rows;                     // whether forward writes all that backward needs
-    const Index *offsets;                       // the first row of each step of a packed sequence; else null
+    Index runs_forward, runs_backward;  // which forms of the weights the scratch holds
+    Index reverse, first, last;  // the steps [first, last), from the last one down if `reverse`
+    Index keeps, tape_rows;  // whether forward writes all that backward needs
+    const Index *offsets;  // the first row of each step of a packed sequence; else null
     const Parameters *parameters, *gradients;
     float *scratch, *tape;
     const float *masks;  // [layers − 1, tape_rows, hidden] for dropout, or null
-    float *state;        // [h and c, layers, batch, P]; in backward its gradient
-    float *between;      // [tape_rows, P]: gradients on their way down; each layer overwrites what it has read
-    Sequence x, y, dx;   // in backward, y is its gradient
+    float *state;  // [h and c, layers, batch, P]; in backward its gradient
+    float *between;  // [tape_rows, P]: gradients on their way down; each layer overwrites what it has read
+    Sequence x, y, dx;  // in backward, y is its gradient
 };
 
 // A bump allocator for cache-line-aligned blocks. Started at zero, it measures their total size.
@@ -127,7 +127,7 @@ struct Stack : Call {
         return take_buffers(allocator);
     }
 
-private:
+  private:
     struct Region {  // items for the lowest layer, whose input has its own width, and then those for the others
         uintptr_t begin = 0;
         Index lowest = 0, size[2] = {};

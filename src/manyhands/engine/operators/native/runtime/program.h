@@ -10,7 +10,8 @@
 
 #include "runtime/team.h"
 
-// At least so many floats of the calling thread's own, on a cache line. They last until the next call or the task's end.
+// At least so many floats of the calling thread's own, on a cache line. They last until the next call or the task's
+// end.
 float *thread_scratch(Int floats);
 
 template <class T> INLINE T argument(Word word) {
@@ -30,8 +31,8 @@ template <class... A> INLINE const char *letters_of(void (*)(Thread, A...)) {
     static constexpr char letters[] = {(std::is_pointer_v<A> ? 'p' : std::is_floating_point_v<A> ? 'f' : 'i')..., 0};
     return letters;
 }
-#define INSTRUCTION(f)                                                                       \
-    EXPORT void mh_op_##f(Thread thread, const Word *words) { call_with(f, thread, words); } \
+#define INSTRUCTION(f)                                                                                                 \
+    EXPORT void mh_op_##f(Thread thread, const Word *words) { call_with(f, thread, words); }                           \
     EXPORT const char *mh_letters_##f() { return letters_of(f); }
 // For an instruction that reads its words itself: a struct of 8-byte fields, or a varying number.
 #define RAW_INSTRUCTION(f) EXPORT void mh_op_##f(Thread thread, const Word *words)
@@ -94,7 +95,9 @@ template <class F> INLINE float reduce_lanes(v x, F f) {
 #endif
     return x[0];
 }
-INLINE float sum_lanes(v x) { return reduce_lanes(x, LAMBDA(v a, v b) { return a + b; }); }
+INLINE float sum_lanes(v x) {
+    return reduce_lanes(x, LAMBDA(v a, v b) { return a + b; });
+}
 // Neither propagates NaN.
 INLINE v larger(v a, v b) {
 #if defined(__AVX512F__) && W == 16
@@ -105,7 +108,9 @@ INLINE v larger(v a, v b) {
     return a > b ? a : b;
 #endif
 }
-INLINE float max_lanes(v x) { return reduce_lanes(x, LAMBDA(v a, v b) { return larger(a, b); }); }
+INLINE float max_lanes(v x) {
+    return reduce_lanes(x, LAMBDA(v a, v b) { return larger(a, b); });
+}
 
 INLINE v square_root(v x) {
 #if defined(__AVX512F__) && W == 16

@@ -117,8 +117,8 @@ struct OpenMP {
 #endif
 };
 
-// The two functions of a C++ runtime that the compiler calls by itself. `runtime/abi.cpp` defines them for zig, which would
-// otherwise compile a whole runtime first.
+// The two functions of a C++ runtime that the compiler calls by itself. `runtime/abi.cpp` defines them for zig, which
+// would otherwise compile a whole runtime first.
 #if defined(DEFINES_RUNTIME) && defined(WITHOUT_CXX_RUNTIME)
 extern "C" void __cxa_pure_virtual() { abort(); }
 #if defined(__linux__)

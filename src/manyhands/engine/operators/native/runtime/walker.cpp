@@ -1,7 +1,7 @@
 // Walks a table: the guards, copies, pauses and hand-overs that Python has planned for a step.
 //
-// `engine/operators/bindings/walker.py` writes the words, and says what each operation does. A null object or a negative
-// truth value means that a Python exception is set.
+// `engine/operators/bindings/walker.py` writes the words, and says what each operation does. A null object or a
+// negative truth value means that a Python exception is set.
 #include <cstring>
 #include <utility>
 
@@ -25,11 +25,37 @@ Python py;
 enum Tag { CONSTANT, OPERATION, INTEGER, VARIABLE };
 enum Operation {
     // These give an object.
-    CALL, APPLY, GET, ITEM, EACH, LIST, TUPLE, CHOOSE, DO,
+    CALL,
+    APPLY,
+    GET,
+    ITEM,
+    EACH,
+    LIST,
+    TUPLE,
+    CHOOSE,
+    DO,
     // These give a truth value.
-    ALL, ANY, NOT, IS, EQUAL, SAME, CONTAINS, YIELDS, FITS, HOLDS, SAME_BYTES, SAME_BLOCKS, RUN,
+    ALL,
+    ANY,
+    NOT,
+    IS,
+    EQUAL,
+    SAME,
+    CONTAINS,
+    YIELDS,
+    FITS,
+    HOLDS,
+    SAME_BYTES,
+    SAME_BLOCKS,
+    RUN,
     // These have an effect, and count as true.
-    LET, SET, ADD, PUT, COPY, COPY_BLOCKS, UPDATE,
+    LET,
+    SET,
+    ADD,
+    PUT,
+    COPY,
+    COPY_BLOCKS,
+    UPDATE,
 };
 constexpr int MAX_VARIABLES = 64, MAX_OPERANDS = 12;
 
@@ -71,9 +97,7 @@ void release_each(const Object *objects, uint64_t mask) {
     for (; mask; mask &= mask - 1) py.Py_DecRef(objects[__builtin_ctzll(mask)]);
 }
 
-int is_true(Object x) {
-    return !x ? -1 : x == py.True ? 1 : x == py.False || x == py.None ? 0 : py.PyObject_IsTrue(x);
-}
+int is_true(Object x) { return !x ? -1 : x == py.True ? 1 : x == py.False || x == py.None ? 0 : py.PyObject_IsTrue(x); }
 
 int is_same(Object x, Object constant) {
     if (!x || !constant) return -1;
@@ -88,7 +112,8 @@ int is_same(Object x, Object constant) {
     if (kind == py.slice) {
         for (Object name : py.slice_fields)
             if (result > 0)
-                result = is_same(Reference(py.PyObject_GetAttr(x, name)), Reference(py.PyObject_GetAttr(constant, name)));
+                result =
+                    is_same(Reference(py.PyObject_GetAttr(x, name)), Reference(py.PyObject_GetAttr(constant, name)));
         return result;
     }
     if (kind != py.tuple && kind != py.list) return py.PyObject_RichCompareBool(x, constant, Py_EQ);
@@ -233,11 +258,16 @@ struct Walk {
         const Operands<MAX_OPERANDS> x(*this, word);
         if (x.has_failed) return {};
         switch (operation) {
-        case CALL: return Reference(py.PyObject_Vectorcall(x[0], x.values + 1, x.count - 1, nullptr));
-        case APPLY: return Reference(py.PyObject_CallObject(x[0], x[1]));
-        case GET: return Reference(py.PyObject_GetAttr(x[0], x[1]));
-        case ITEM: return Reference(py.PyObject_GetItem(x[0], x[1]));
-        case EACH: return map_lists(x[0], x.values + 1, x.count - 1);
+        case CALL:
+            return Reference(py.PyObject_Vectorcall(x[0], x.values + 1, x.count - 1, nullptr));
+        case APPLY:
+            return Reference(py.PyObject_CallObject(x[0], x[1]));
+        case GET:
+            return Reference(py.PyObject_GetAttr(x[0], x[1]));
+        case ITEM:
+            return Reference(py.PyObject_GetItem(x[0], x[1]));
+        case EACH:
+            return map_lists(x[0], x.values + 1, x.count - 1);
         default: {
             Reference items((operation == LIST ? py.PyList_New : py.PyTuple_New)(x.count));
             const auto put = operation == LIST ? py.PyList_SetItem : py.PyTuple_SetItem;
@@ -263,7 +293,8 @@ struct Walk {
             const int truth = test(operand);
             return truth < 0 ? truth : !truth;
         }
-        case LET: return assign(*operand >> 2, evaluate(operand + 1));
+        case LET:
+            return assign(*operand >> 2, evaluate(operand + 1));
         case HOLDS: {
             const Reference dict = evaluate(operand);
             return dict ? holds(dict, skip(operand), end) : -1;
@@ -272,24 +303,34 @@ struct Walk {
             const Operands<2> x(*this, word);
             return x.has_failed ? -1 : fits(x[0], x[1], x.rest, end);
         }
-        case UPDATE: return update(Operands<7>(*this, word));
+        case UPDATE:
+            return update(Operands<7>(*this, word));
         case SAME_BYTES:
         case COPY:
-        case RUN: return use_memory(operation, operand);
-        default: return use_objects(operation, Operands<3>(*this, word));
+        case RUN:
+            return use_memory(operation, operand);
+        default:
+            return use_objects(operation, Operands<3>(*this, word));
         }
     }
 
     static int use_objects(Operation operation, const Operands<3> &x) {
         if (x.has_failed) return -1;
         switch (operation) {
-        case IS: return x[0] == x[1];
-        case EQUAL: return py.PyObject_RichCompareBool(x[0], x[1], Py_EQ);
-        case SAME: return is_same(x[0], x[1]);
-        case CONTAINS: return py.PySequence_Contains(x[0], x[1]);
-        case YIELDS: return yields(x[0], x[1], x[2]);
-        case SET: return py.PyObject_SetAttr(x[0], x[1], x[2]) ? -1 : 1;
-        case PUT: return py.PyObject_SetItem(x[0], x[1], x[2]) ? -1 : 1;
+        case IS:
+            return x[0] == x[1];
+        case EQUAL:
+            return py.PyObject_RichCompareBool(x[0], x[1], Py_EQ);
+        case SAME:
+            return is_same(x[0], x[1]);
+        case CONTAINS:
+            return py.PySequence_Contains(x[0], x[1]);
+        case YIELDS:
+            return yields(x[0], x[1], x[2]);
+        case SET:
+            return py.PyObject_SetAttr(x[0], x[1], x[2]) ? -1 : 1;
+        case PUT:
+            return py.PyObject_SetItem(x[0], x[1], x[2]) ? -1 : 1;
         case ADD: {
             const Reference before(py.PyObject_GetAttr(x[0], x[1]));
             const Reference sum(before ? py.PyNumber_Add(before, x[2]) : nullptr);

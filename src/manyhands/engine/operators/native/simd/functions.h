@@ -74,8 +74,9 @@ INLINE Reduced reduce_by_ln2(v x) {
     return {n, x - n * 0x1.62e4p-1f - n * 0x1.7f7d1cp-20f, (v)((vu)shifted << 23)};
 }
 INLINE v exp_near_zero(v r) {
-    return ((((0x1.0e4020p-7f * r + 0x1.573e2ep-5f) * r + 0x1.555e66p-3f) * r + 0x1.fffdb6p-2f) * r +
-            0x1.ffffecp-1f) * r + 1;
+    return ((((0x1.0e4020p-7f * r + 0x1.573e2ep-5f) * r + 0x1.555e66p-3f) * r + 0x1.fffdb6p-2f) * r + 0x1.ffffecp-1f) *
+               r +
+           1;
 }
 INLINE v expm1_near_zero(v r) {
     const v p = ((1.9875691500e-4f * r + 1.3981999507e-3f) * r + 8.3334519073e-3f) * r + 4.1665795894e-2f;
@@ -114,8 +115,8 @@ INLINE v log(v x) {
     const v n = __builtin_convertvector((vi)bits >> 23, v) - (is_tiny ? all(23) : all(0));
     const v r = (v)((bits & 0x7FFFFFu) + 0x3F2AAAABu) - 1;
     const v p = ((-0x1.3e737cp-3f * r + 0x1.5a9aa2p-3f) * r - 0x1.4f9934p-3f) * r + 0x1.961348p-3f;
-    const v y = (((p * r - 0x1.00187cp-2f) * r + 0x1.555d7cp-2f) * r - 0x1.ffffc8p-2f) * (r * r) +
-        (n * 0x1.62e43p-1f + r);
+    const v y =
+        (((p * r - 0x1.00187cp-2f) * r + 0x1.555d7cp-2f) * r - 0x1.ffffc8p-2f) * (r * r) + (n * 0x1.62e43p-1f + r);
     return x > 0 ? (x < INFINITY ? y : x) : x == 0 ? all(-INFINITY) : all(NAN);
 }
 INLINE v log1p(v x) {
@@ -152,8 +153,8 @@ INLINE v pow(v x, v y) {
     // The logarithm's rounding grows with the exponent of e. A zero or negative base fails this test, too.
     const v exponent = y * log(x), result = exp(exponent);
     const vi is_hard = ~(abs(exponent) < 8);
-    return any(is_hard) ? recompute_lanes(result, is_hard, x, y, [](float a, float b) { return std::pow(a, b); }) :
-        result;
+    return any(is_hard) ? recompute_lanes(result, is_hard, x, y, [](float a, float b) { return std::pow(a, b); })
+                        : result;
 }
 
 INLINE v tanh(v x) {
@@ -167,14 +168,14 @@ INLINE v sigmoid(v x) {
 
 // The standard normal distribution at x, by Abramowitz & Stegun 7.1.26 as in torch: the error is absolute, about 1e-7.
 struct Gaussian {
-    v tail;        // beyond |x|
+    v tail;  // beyond |x|
     v cumulative;  // below x
     v density;
 };
 INLINE Gaussian gaussian(v x) {
     const v t = 1 / (1 + 0.3275911f * 0.70710678f * abs(x)), bell = exp_bounded(-0.5f * x * x);
-    const v tail = ((((0.5307027145f * t - 0.7265760135f) * t + 0.7107068705f) * t - 0.142248368f) * t +
-                    0.127414796f) * t * bell;
+    const v tail =
+        ((((0.5307027145f * t - 0.7265760135f) * t + 0.7107068705f) * t - 0.142248368f) * t + 0.127414796f) * t * bell;
     return {tail, x < 0 ? tail : 1 - tail, 0.39894228f * bell};
 }
 INLINE v erf(v x) {
@@ -188,7 +189,8 @@ INLINE v erf(v x) {
 INLINE v lgamma(v x) {
     const v n = round(x), t = x - n, r = 1 / at_most(x, 0x1p24f);
     const v p = ((5.70346921e-04f * t - 1.31276862e-03f) * t + 2.87882691e-03f) * t - 7.36634468e-03f;
-    const v of_two = ((((p * t + 2.05816306e-02f) * t - 6.73532729e-02f) * t + 3.22467018e-01f) * t + 4.22784343e-01f) * t;
+    const v of_two =
+        ((((p * t + 2.05816306e-02f) * t - 6.73532729e-02f) * t + 3.22467018e-01f) * t + 4.22784343e-01f) * t;
     v factors = n < 1 ? x * (x + 1) : n < 2 ? x : all(1);
     for (float k = 2; k < 6; k++) factors = n > k ? factors * (t + k) : factors;
     const v l = log(n > 6 ? x : factors);
@@ -202,8 +204,8 @@ INLINE v digamma(v x) {
     const v a = x < 0 ? 1 - x : x, b = at_most(a, 6), u = b * (b + 5);
     const v shifted = a < 6 ? a + 6 : a, r = 1 / at_most(shifted, 0x1p24f), s = r * r;
     const v passed = (b + b + 5) * ((3 * u + 20) * u + 24) / (u * (u + 4) * (u + 6));  // 1 / b + … + 1 / (b + 5)
-    const v y = log(shifted) - 0.5f * r - s * (1.0f / 12 - s * (1.0f / 120 - s * (1.0f / 252))) -
-        (a < 6 ? passed : all(0));
+    const v y =
+        log(shifted) - 0.5f * r - s * (1.0f / 12 - s * (1.0f / 120 - s * (1.0f / 252))) - (a < 6 ? passed : all(0));
     if (!any(x < 0)) return y;
     const v angle = (x - round(x)) * 3.14159265f;
     return x < 0 ? (angle == 0 ? all(NAN) : y - 3.14159265f * cos(angle) / sin(angle)) : y;

@@ -38,7 +38,8 @@ struct Piecewise {
             return (v)_mm512_maskz_permutexvar_ps(0xFFFF, (__m512i)shifted, (__m512)coefficients[i]);
         };
         v y = select(TERMS - 1);
-        UNROLL for (int i = TERMS - 2; i >= 0; i--) y = y * rest + select(i);
+        UNROLL for (int i = TERMS - 2; i >= 0; i--)
+            y = y * rest + select(i);
         return x < 0 ? y : 1 - y;
     }
 };
@@ -55,9 +56,8 @@ static void prepare_gelu() {
         gelu_gate.fit(normal);
         gelu_derivative.fit([](double x) { return normal(x) + x * std::exp(-x * x / 2) / std::sqrt(2 * PI); });
         gelu_tanh_gate.fit(logistic);
-        gelu_tanh_derivative.fit([](double x) {
-            return logistic(x) * (1 + logistic(-x) * x * (GELU_LINEAR + 3. * GELU_CUBIC * x * x));
-        });
+        gelu_tanh_derivative.fit(
+            [](double x) { return logistic(x) * (1 + logistic(-x) * x * (GELU_LINEAR + 3. * GELU_CUBIC * x * x)); });
         return true;
     }();
 }

@@ -40,7 +40,9 @@ template <int N = W, class F> INLINE v reduce_each(const v *x, F f) {
         return f(even_lanes(a, b), odd_lanes(a, b));
     }
 }
-INLINE v sum_each(const v *x) { return reduce_each(x, LAMBDA(v a, v b) { return a + b; }); }
+INLINE v sum_each(const v *x) {
+    return reduce_each(x, LAMBDA(v a, v b) { return a + b; });
+}
 
 INLINE void transpose_vectors(v (&x)[W]) {
 #if W == 8
@@ -52,7 +54,8 @@ INLINE void transpose_vectors(v (&x)[W]) {
             y[i] = even_lanes(x[2 * i], x[2 * i + 1]);
             y[i + W / 2] = odd_lanes(x[2 * i], x[2 * i + 1]);
         }
-        UNROLL for (int i = 0; i < W; i++) x[i] = y[i];
+        UNROLL for (int i = 0; i < W; i++)
+            x[i] = y[i];
     }
 #endif
 }
@@ -63,13 +66,16 @@ static inline void transpose_strip(int rows, Int columns, const float *from, Int
     v x[W];
     for (; rows == W && j + W <= columns; j += W) {
         const float *source = from + j;
-        UNROLL for (int i = 0; i < W; i++) x[i] = load(source + i * from_row);
+        UNROLL for (int i = 0; i < W; i++)
+            x[i] = load(source + i * from_row);
         transpose_vectors(x);
-        UNROLL for (int i = 0; i < W; i++) store(to + (j + i) * to_row, x[i]);
+        UNROLL for (int i = 0; i < W; i++)
+            store(to + (j + i) * to_row, x[i]);
     }
     for (; j < columns; j += W) {
         const Tail tail{int(std::min<Int>(W, columns - j))};
-        UNROLL for (int i = 0; i < W; i++) x[i] = i < rows ? tail.read(from + i * from_row + j) : v{};
+        UNROLL for (int i = 0; i < W; i++)
+            x[i] = i < rows ? tail.read(from + i * from_row + j) : v{};
         transpose_vectors(x);
         UNROLL for (int i = 0; i < W; i++)
             if (i < tail.lanes) store(to + (j + i) * to_row, x[i]);

@@ -135,8 +135,10 @@ INLINE void transpose(v8 (&r)[8]) {
     float32x4_t blocks[2][2][4];
     UNROLL for (int i = 0; i < 8; i++)
         blocks[i / 4][0][i % 4] = split(r[i]).low, blocks[i / 4][1][i % 4] = split(r[i]).high;
-    UNROLL for (int i = 0; i < 4; i++) transpose(blocks[i / 2][i % 2]);
-    UNROLL for (int i = 0; i < 8; i++) r[i] = join(blocks[0][i / 4][i % 4], blocks[1][i / 4][i % 4]);
+    UNROLL for (int i = 0; i < 4; i++)
+        transpose(blocks[i / 2][i % 2]);
+    UNROLL for (int i = 0; i < 8; i++)
+        r[i] = join(blocks[0][i / 4][i % 4], blocks[1][i / 4][i % 4]);
 #else
     float t[8][8];
     for (int i = 0; i < 8; i++) memcpy(t[i], &r[i], sizeof t[i]);
@@ -153,7 +155,8 @@ static void transpose(int rows, int columns, const float *from, size_t stride, f
         int j = 0;
         for (; j + 8 <= columns; j += 8) {
             v8 r[8];
-            UNROLL for (int k = 0; k < 8; k++) r[k] = load8(from + (i + k) * stride + j);
+            UNROLL for (int k = 0; k < 8; k++)
+                r[k] = load8(from + (i + k) * stride + j);
             transpose(r);
             UNROLL for (int k = 0; k < 8; k++) {
                 float *at = to + (j + k) * to_stride + i;
