@@ -7,10 +7,7 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c c
 COMPILE := $(BIN)/python src/manyhands/engine/operators/native/build.py
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 SOURCES := src tests benchmarks docs examples validation hatch_build.py
-# Add a C++ file when you write or rewrite it.
-FORMATTED_CPP := $(addprefix src/manyhands/engine/operators/native/,kernels/attention.cpp kernels/bags.cpp kernels/random.cpp \
-	$(addprefix matmul/,instructions.cpp matrix_unit.cpp matrix_unit.h packed.cpp product.cpp product.h staged.h stored.h \
-	zero_rows.h) runtime/program.cpp runtime/team.h simd/half.h)
+FORMATTED_CPP := $(shell find src tests benchmarks -name '*.cpp' -o -name '*.h' -o -name '*.c')
 
 # Real data lying beside the clone is used; otherwise the library takes its embedded digits.
 ifneq ($(wildcard ../shared/data),)
@@ -136,17 +133,18 @@ wheels: $(addprefix wheel-,$(WHEELS)) ## wheels for Linux, Windows and macOS, an
 wheel-%: $(TOOLS)/.stamp
 	MANYHANDS_BUILD=$* $(TOOLS)/bin/python -m hatchling build -t wheel
 
-lint: .venv/.stamp ## format, lint, types and layers, without the tests
+lint: .venv/.stamp ## format, lint, types, layers and line budgets, without the tests
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/ruff check $(SOURCES)
-	$(BIN)/clang-format --dry-run --Werror $(FORMATTED_CPP)
+	@$(BIN)/clang-format --dry-run --Werror $(FORMATTED_CPP)
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
+	$(BIN)/python -m tests.line_budgets
 
 format: .venv/.stamp ## rewrite the source as the formatter wants it
 	$(BIN)/ruff format $(SOURCES)
 	$(BIN)/ruff check --fix $(SOURCES)
-	$(BIN)/clang-format -i $(FORMATTED_CPP)
+	@$(BIN)/clang-format -i $(FORMATTED_CPP)
 
 # Installing compiles it, too. Status 3 says that the system's compiler is missing or has failed.
 native: .venv/.library ## compile the native library if its source is newer
