@@ -1,5 +1,7 @@
 """What a newcomer tries first leads to the right command, and what is printed fits a terminal."""
 
+import contextlib
+import io
 import os
 import re
 import sys
@@ -87,11 +89,13 @@ def test_only_a_terminal_gets_wrapped_lines():
 
 
 def loop_with_two_loaders(worker):
-    for _ in range(2):
-        worker.prepare(torch.utils.data.DataLoader(torch.ones(8, 2), 4))
+    with contextlib.redirect_stderr(io.StringIO()) as errors:  # workers outlive the capture of the test that began them
+        for _ in range(2):
+            worker.prepare(torch.utils.data.DataLoader(torch.ones(8, 2), 4))
+    return errors.getvalue()
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_several_workers_say_once_that_a_sum_is_partial(capfd, workers):
-    on_workers(loop_with_two_loaders, workers)
-    assert len(re.findall(r"worker\.sum.*manyhands check", capfd.readouterr().err)) == workers - 1
+def test_several_workers_say_once_that_a_sum_is_partial(workers):
+    errors = "".join(on_workers(loop_with_two_loaders, workers))
+    assert len(re.findall(r"worker\.sum.*?manyhands check", errors, re.DOTALL)) == workers - 1
