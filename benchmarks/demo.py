@@ -54,7 +54,7 @@ def main() -> int:
     if compared.returncode:
         print(compared.stdout + compared.stderr)
     else:
-        print("\nThe results agree: weights and gradients of three epochs differ only by rounding.")
+        print("\nThe results agree: for three epochs, the runs differ only by rounding.")
         print("For your own script: manyhands accelerate train.py")
     return compared.returncode
 
