@@ -182,3 +182,13 @@ def test_training_without_a_process_group_gets_a_warning(ending, capfd):
 def test_a_script_that_imports_manyhands_is_told_to_drop_its_process_group():
     with pytest.raises(BadInput, match=r"Replace init_process_group\(\) by"):
         run(launching.write("assert 'RANK' not in os.environ; mh.join(); torch.distributed.init_process_group('gloo')"))
+
+
+@pytest.mark.parametrize("call", ["append('../library')", "insert(0, os.path.dirname(os.path.dirname(__file__)))"])
+def test_a_join_is_found_in_a_folder_that_the_script_adds_to_the_path(tmp_path, monkeypatch, call):
+    for name in ("scripts", "library"):
+        (tmp_path / name).mkdir()
+    monkeypatch.chdir(tmp_path / "scripts")
+    (tmp_path / ("library" if "library" in call else "") / "joining.py").write_text("import manyhands as mh\nmh.join()")
+    Path("train.py").write_text(f"import os, sys\nsys.path.{call}\nimport joining")
+    assert not ScriptSource("train.py").is_for_torchrun

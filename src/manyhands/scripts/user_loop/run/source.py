@@ -8,6 +8,7 @@ import functools
 import re
 import traceback
 import warnings
+from collections.abc import Iterator
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
@@ -55,7 +56,8 @@ class ScriptSource:
         #: The files that run first; none for an installed module.
         self.mains = [path.resolve() for path in found if path.is_file()]
         files = list(self.mains)
-        names = set(follow_imports(files, [*(x.parent for x in files), *list_own_roots()], MAX_MODULES))
+        added = [folder for file in files for folder in _iter_added_folders(file)]
+        names = set(follow_imports(files, [*(x.parent for x in files), *list_own_roots(), *added], MAX_MODULES))
         self._names = names | ({str(name).partition(".")[0]} if is_module else set())
         self._nodes = [node for file in files for node in ast.walk(parse_file(file))]
 
@@ -89,6 +91,15 @@ class ScriptSource:
             node.value for node in self._nodes if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
         }
         return any(_divides_cpus(node) for node in self._nodes if node not in docstrings) and not is_binding_requested()
+
+
+def _iter_added_folders(file: Path) -> Iterator[Path]:
+    """Yield the folders that a file adds to `sys.path`. One that it computes is taken to be the one above its own."""
+    for node in ast.walk(parse_file(file)):
+        match node:
+            case ast.Call(func=ast.Attribute(value=owner, attr="append" | "insert"), args=[*_, folder]):
+                if ast.unparse(owner) == "sys.path":
+                    yield Path(str(folder.value)).resolve() if isinstance(folder, ast.Constant) else file.parent.parent
 
 
 def _divides_cpus(node: ast.AST) -> bool:
