@@ -175,7 +175,8 @@ def _format_title(run: Measurement, mesh_suffix: str = "") -> str:
 
 
 def _format_run_length(run: Measurement) -> str:
-    return f"{run.steps:,} steps, {run.epochs:.4g} epochs"
+    epochs = f"{run.epochs:.4g}"
+    return f"{format_count(run.steps, 'step')}, {epochs} {'epoch' if epochs == '1' else 'epochs'}"
 
 
 def _format_step_rows(run: Measurement) -> SummaryRows:
