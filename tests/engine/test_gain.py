@@ -12,6 +12,7 @@ import manyhands as mh
 from manyhands._internal import torch_times
 from manyhands._internal.torch_times import TorchTime
 from manyhands.engine.acceleration_report import AccelerationReport, CostlyReason
+from manyhands.engine.tape.policy.ledger import ReplayStatistics
 from tests.waiting import HANG_GUARD_S
 
 REPORT = AccelerationReport(100, {}, 1, 5, {}, 100, {}, native_s=9.0, overhead_s=1.0, training_s=10.0, plain_s=25.0)
@@ -92,6 +93,15 @@ def test_each_native_step_and_update_is_counted_and_timed():
     report, times = acceleration.report(), acceleration._follower.statistics.torch_times
     assert sorted(x.uses for x in times if x.uses) == sorted([report.native_steps, report.native_updates])
     assert all(x.estimate_s() > 0 for x in times if x.uses)
+
+
+def test_the_times_of_programs_that_are_gone_shrink_to_a_sum():
+    statistics, kept = ReplayStatistics(), nn.Identity()
+    for owner in (kept, None, None, None):
+        (times := TorchTime(uses=3)).add_sample(2.0)
+        statistics.keep_time(times, owner or nn.Identity())
+    assert len(statistics.torch_times) == 2
+    assert statistics.dropped_s == 12.0
 
 
 def test_timing_torch_changes_no_bit(monkeypatch):

@@ -178,7 +178,7 @@ class Adopter:
             p.is_cpu and p.numel() >= MIN_LINEAR_WEIGHTS for p in _list_parameters(optimizer)
         ):
             half_precision.note_use(torch.bfloat16)  # as Muon and its kind do, where no log sees it
-        self.follower.statistics.torch_times.add(update.torch_time)
+        self.follower.statistics.keep_time(update.torch_time, update)
         rows = _plan_update(self.follower.statistics, update), update.plan_zero_grad(w.argument(0))
         finds_steps = self._has_models and self.follower.store.policy.adapts
         with update.install(functools.partial(_count_update, self.follower.statistics, update), route_method) as undo:

@@ -59,7 +59,8 @@ def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, 
     training_s, times = max(statistics.last_s - statistics.first_s, work_s), list(statistics.torch_times)
     untimed_s = statistics.untimed_s + ended.layers_s - began.layers_s
     # The loader and what torch has computed would have taken as long. Timed calls stand in for the model's Python.
-    plain_s = training_s - work_s + torch_s - sum(operators_s.values()) + untimed_s + sum(x.estimate_s() for x in times)
+    timed_s = statistics.dropped_s + sum(x.estimate_s() for x in times)
+    plain_s = training_s - work_s + torch_s - sum(operators_s.values()) + untimed_s + timed_s
     return AccelerationReport(
         training_s=training_s,
         plain_s=plain_s,

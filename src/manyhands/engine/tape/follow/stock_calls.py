@@ -103,7 +103,7 @@ class _StockCalls:
         self._evaluate = w.make_table("evaluate", ["calls", "args"], row) if evaluations else None
 
     def _check(self, evaluation: StockEvaluation, x: Tensor, result: Tensor) -> bool:
-        self._follower.statistics.torch_times.add(self._torch_time)
+        self._follower.statistics.keep_time(self._torch_time, self)
         if not evaluation.agrees(result, self._torch_time.measure(lambda: self._call_plainly(x))):
             self._is_distrusted = True
             self._set_evaluations([])

@@ -6,6 +6,7 @@ import collections
 import math
 import operator
 import sys
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from time import perf_counter, process_time
@@ -83,8 +84,10 @@ class ReplayStatistics:
     torch_s: dict[Reason, float] = field(default_factory=lambda: collections.defaultdict(float))
     #: Where each reason has first come up.
     places: dict[Reason, CodePlace] = field(default_factory=dict)
-    #: What torch would have taken for each program and update, and the time of kernels for which that is not known.
-    torch_times: set[TorchTime] = field(default_factory=set)
+    #: What torch would have taken for each program and update, and for those that are gone.
+    torch_times: dict[TorchTime, weakref.ref[object]] = field(default_factory=dict)
+    dropped_s: float = 0.0
+    #: The time of kernels for which that is not known.
     untimed_s: float = 0.0
     #: The time of day at which the first step has begun, later by all pauses, and that at which the last has ended.
     first_s: float = 0.0
@@ -114,6 +117,13 @@ class ReplayStatistics:
             reason, passed_s = account.reason or BESIDE_PROGRAM, min(passed_s, time_s)
             self.torch_s[reason] += passed_s + (time_s - passed_s) * (1 - account.native_share)
             self.note_place(reason)
+
+    def keep_time(self, times: TorchTime, owner: object) -> None:
+        """Include an owner's times in the estimate. Those of owners that are gone shrink to a sum."""
+        if times not in self.torch_times:
+            for old in [x for x, ref in self.torch_times.copy().items() if ref() is None]:
+                self.dropped_s += old.estimate_s() if self.torch_times.pop(old, None) else 0.0
+            self.torch_times[times] = weakref.ref(owner)
 
     def reset(self) -> None:
         """Count from zero again. Tables refer to this object."""

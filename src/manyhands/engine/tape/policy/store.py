@@ -369,7 +369,7 @@ class ProgramStore:
         self._uses = replay.last_use = self._uses + 1
         replay.last_step = self._count_steps()
         self._arena.note_run(replay.tape.program.arena_B)
-        self.statistics.torch_times.add(replay.torch_time)
+        self.statistics.keep_time(replay.torch_time, replay)
         replay.torch_time.note_size(replay.size)
         if replay.was_checked:
             self.statistics.checks += 1
