@@ -41,7 +41,6 @@ from manyhands.launch.signals import handle_signals
 from manyhands.scripts.user_loop.run import rank_notes, signals
 
 _torchrun: Any = torch_run  # it has no type hints
-_ENDING_SIGNALS = "SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT"
 #: A rank that ends this much later than the first was ended by the launcher.
 _CAUSE_WINDOW_S = 5
 
@@ -102,7 +101,9 @@ class ElasticRun:
         def interrupt(*_: object) -> None:
             raise KeyboardInterrupt
 
-        heard = [name for name in _ENDING_SIGNALS if signal.getsignal(signal.Signals[name]) is not signal.SIG_IGN]
+        heard = [
+            name for name in signals.ENDING_SIGNALS if signal.getsignal(signal.Signals[name]) is not signal.SIG_IGN
+        ]
         self._args.signals_to_handle = ",".join(heard)  # nohup ignores one
         with (
             handle_signals(dict.fromkeys(heard, interrupt)),  # torch replaces the handlers, and does not put them back

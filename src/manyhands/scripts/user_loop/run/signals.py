@@ -21,6 +21,8 @@ from manyhands._internal.host import system
 from manyhands.launch.groups.base import WorkerGroup
 from manyhands.launch.signals import SCRIPT_GRACE_S, STOP_SIGNALS, StopRequest, handle_signals
 
+#: The signals that end a script under torchrun, and so here.
+ENDING_SIGNALS = *STOP_SIGNALS, "SIGQUIT"
 #: The modules through which a script enters calls that communicate.
 _COLLECTIVE_MODULES = {
     f"manyhands.scripts.user_loop.{name}"
@@ -49,7 +51,7 @@ def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool
         return is_running
 
     stop = StopRequest(begin)
-    with stop.listen([*STOP_SIGNALS, "SIGQUIT"]), relay_signals(lambda: pids):
+    with stop.listen(ENDING_SIGNALS), relay_signals(lambda: pids):
         try:
             yield
         except BaseException:
