@@ -1,14 +1,17 @@
 """Old import paths give the same objects as the new ones, and old arguments still work."""
 
+import ast
 import importlib
 import pickle
 import runpy
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
 
+import manyhands
 from manyhands._internal.moved import MOVED, MovedFinder, update_paths
 from manyhands._internal.registry import import_object
 from manyhands.parallel.interfaces import slice_samples
@@ -28,6 +31,7 @@ TABLE = {
     "shop.verbs.helpers": "shop.tools",
     "shop.verbs.train:helper": "shop.verbs.helpers:renamed",
     "shop.lazy:Leaf": "shop.api.deep.leaf:Leaf",
+    "shop.tools.part": "shop.tools",
     "shop:train": "shop.api:train",
 }
 
@@ -57,6 +61,8 @@ def shop(tmp_path, monkeypatch):
         ("shop.verbs.helpers", "shop.tools"),
         ("shop.oldest.helpers", "shop.tools"),
         ("shop.oldest.train", "shop.api.train"),
+        ("shop.tools.part", "shop.tools"),
+        ("shop.verbs.helpers.part", "shop.tools"),
     ],
 )
 def test_moved_module_is_the_same_object(shop, old, new, old_first):
@@ -166,3 +172,10 @@ def test_rows_of_takes_its_bounds_by_either_name():
         slice_samples(x, 0, 2, first=1)
     with pytest.raises(TypeError, match="each bound once"):
         slice_samples(x, 0)
+
+
+@pytest.mark.parametrize("stub", sorted(Path(manyhands.__file__).parent.glob("*.pyi")), ids=lambda path: path.stem)
+def test_a_stub_shows_type_checkers_the_module_that_its_path_imports(stub):
+    (statement,) = ast.parse(stub.read_text(encoding="utf-8")).body
+    assert [alias.name for alias in statement.names] == ["*"]
+    assert statement.module == importlib.import_module(f"manyhands.{stub.stem}").__name__

@@ -67,9 +67,12 @@ class MovedFinder:
     def patch(self, module: ModuleType) -> None:
         """Make a module forward the names moved out of it, and keep module aliases from overwriting its attributes."""
         names = self._names.get(module.__name__, {})
+        was_package = any(":" not in new for new in names.values())
 
         class PatchedModule(ModuleType):
             def __getattr__(self, name: str) -> Any:
+                if name == "__path__" and was_package:
+                    return []  # without it, Python asks no finder for the old submodules
                 if name not in names:
                     raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
                 new_module, _, new_name = names[name].partition(":")
