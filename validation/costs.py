@@ -39,9 +39,9 @@ CLAIMS: Mapping[str, str] = {
     "a model's first prediction, with its measuring": "15 s",
     "predict one plan, the median of five": "0.5 s",
     "search, for 1,000 plans": "10 s",
-    "simulate sizes, 1,024 workers × 1,000 steps": "2 s",
-    "simulate sizes, 10,000 × 100": "2 s",
-    "simulate sizes, late by chance, 1,024 × 1,000": "60 s",
+    "simulate 1,000 steps of 1,024 workers, without computing values": "2 s",
+    "the same for 100 steps of 10,000 workers": "2 s",
+    "the same for 1,000 steps of 1,024 workers with random delays": "60 s",
     "64 virtual workers with values, an epoch of MNIST, beside one real process": "2 times",
 }
 #: What, seconds or times, the target.

@@ -38,9 +38,9 @@ from validation import networks, page, tables
 Figures = dict[str, tuple[str, bool]]
 
 CLAIMS = (
-    "approximated, 100,000 × 10,000, late, failing, four sites: slowest strategy",
-    "approximated, late by chance, `ssp(staleness=3, servers=1)`, 1,024 × 1,000",
-    "approximated against exact simulations",
+    "time to simulate 10,000 steps of 100,000 workers at four sites, with delays and failures (slowest strategy)",
+    "time to simulate 1,000 steps of 1,024 workers under `ssp(staleness=3, servers=1)`, with random delays",
+    "error of the approximations that these two use, against exact simulations",
     "`scale` against published steps on 2–256 GPUs",
 )
 MAX_SIMULATION_S, MAX_ERROR, MAX_PUBLISHED_ERROR = 60.0, 0.05, 0.15
