@@ -9,6 +9,7 @@ workloads, measured in the same rounds as the operators.
 from __future__ import annotations
 
 import functools
+import itertools
 import statistics
 from collections.abc import Sequence
 
@@ -28,6 +29,7 @@ from manyhands.planning.prediction.operator_tables.nearest import REFERENCE_PHAS
 from manyhands.planning.prediction.operator_tables.networks import NETWORKS, BenchmarkWorkload, list_workloads
 from manyhands.planning.prediction.operator_tables.operator_timing import PhaseMarkingLoss
 from manyhands.planning.prediction.profiles.measure import run_measurement
+from manyhands.planning.simulation.costs.compute import ReplicaTimer
 from manyhands.tasks.models import losses
 from manyhands.tasks.optim import optimizers
 
@@ -46,7 +48,7 @@ NUM_BATCHES = 3
 Baselines = tuple[tuple[str, str, float], ...]
 
 
-class WorkloadTrainer:
+class WorkloadTrainer(ReplicaTimer):
     """Trains a benchmark network on one worker at one batch size, with the replica and flat gradients of a real run.
 
     ``compute`` and ``update`` return how many seconds they took.
@@ -56,33 +58,14 @@ class WorkloadTrainer:
         self.model = cell.network.build()
         self.loss = PhaseMarkingLoss(losses.build("cross_entropy") or torch.nn.functional.cross_entropy)
         self.optimizer = optimizers.build(cell.optimizer, self.model.parameters())
-        self._replica = DataReplica(self.model, self.optimizer, self.loss, SingleCommunicator(), common=True)
-        self._batches = [
-            Batch(*cell.network.make_samples(cell.batch), cell.batch, cell.batch) for _ in range(NUM_BATCHES)
-        ]
-        self._steps_done = 0
-        self.compute()
-        self._replica.settle(self._replica.reached())
-        self.update()
+        replica = DataReplica(self.model, self.optimizer, self.loss, SingleCommunicator(), common=True)
+        batches = [Batch(*cell.network.make_samples(cell.batch), cell.batch, cell.batch) for _ in range(NUM_BATCHES)]
+        super().__init__(replica, itertools.cycle(batches))
 
     @property
     def gradients(self) -> list[Tensor]:
         """The flat buffers that gradients are accumulated into."""
         return [piece.grad for piece in self._replica.pieces]
-
-    def compute(self) -> float:
-        """Compute the gradients of the next batch, and return the seconds that it took."""
-        batch = self._batches[self._steps_done % NUM_BATCHES]
-        self._steps_done += 1
-        return timing.time_call(lambda: self._replica.gradients(batch))
-
-    def update(self) -> float:
-        """Apply the optimizer's update, and return the seconds that it took."""
-        return timing.time_call(self._apply_updates)
-
-    def _apply_updates(self) -> None:
-        for piece in self._replica.pieces:
-            self._replica.apply(piece, 0, piece.flat.numel())
 
 
 def make_reference_row(

@@ -51,7 +51,7 @@ def measure_curves(
     if not patterns:
         return ()
     by_rank = run_measurement(workers, measure_patterns, patterns, compute_s, extra_s=4 * MEASUREMENT_S * len(patterns))
-    return _build_curves(by_rank[0], transport, workers.size)
+    return build_curves(by_rank[0], transport, workers.size)
 
 
 def measure_curves_in_worker(
@@ -61,10 +61,11 @@ def measure_curves_in_worker(
     patterns = select_patterns_and_sizes(
         operations, comm.size, shares_memory=comm.shares_memory, one_sided=comm.one_sided
     )
-    return _build_curves(measure_patterns(WorkerContext(comm), patterns, compute_s), comm.transport, comm.size)
+    return build_curves(measure_patterns(WorkerContext(comm), patterns, compute_s), comm.transport, comm.size)
 
 
-def _build_curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int) -> tuple[OperationCurve, ...]:
+def build_curves(measured: Sequence[dict[str, Any]], transport: str, ranks: int) -> tuple[OperationCurve, ...]:
+    """Convert results in the format of `CurveMeter` to one curve for each operation."""
     oversubscribed = ranks > cpus.count_usable_cores()
     return tuple(
         curve

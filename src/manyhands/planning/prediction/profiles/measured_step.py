@@ -348,26 +348,14 @@ def _measure(
             [first.get("visits", ()) for first, *_ in by_rank], plan.transport, plan.workers
         )
         curves: tuple[OperationCurve, ...] = ()
-        if host_workers is None:
-            curves = _measure_exchanges(workers, plan, operations, profiles[0].compute_s, visited=bool(visited))
+        if host_workers is None and can_measure_exchanges(plan):
+            compute_s = profiles[0].compute_s
+            if get_transport(plan.transport).accepts_live_objects():
+                curves = measure_curves(workers, plan.transport, operations, compute_s, visited=bool(visited))
+            else:  # the profiling workers use another transport, which can pass live objects
+                with start_worker_group(plan.transport, plan.workers, threads=plan.threads) as new_workers:
+                    curves = measure_curves(new_workers, plan.transport, operations, compute_s)
         return [dataclasses.replace(profile, curves=(*curves, *visited), plain=plain) for profile in profiles]
-
-
-def _measure_exchanges(
-    workers: WorkerGroup,
-    plan: ResolvedPlan,
-    operations: Sequence[CommOperation],
-    compute_s: float,
-    *,
-    visited: bool = False,
-) -> tuple[OperationCurve, ...]:
-    """Time the plan's exchanges on ``workers``, or on a new group if the transport cannot pass live objects."""
-    if not can_measure_exchanges(plan):
-        return ()
-    if get_transport(plan.transport).accepts_live_objects():
-        return measure_curves(workers, plan.transport, operations, compute_s, visited=visited)
-    with start_worker_group(plan.transport, plan.workers, threads=plan.threads) as new_workers:
-        return measure_curves(new_workers, plan.transport, operations, compute_s)
 
 
 def can_measure_exchanges(plan: ResolvedPlan) -> bool:

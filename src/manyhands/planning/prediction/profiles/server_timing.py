@@ -21,13 +21,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.host import cpus
 from manyhands.communication.communicator import Communicator, Lock
 from manyhands.parallel.interfaces import Replica, Strategy
 from manyhands.planning.cluster.measured import OperationCurve
 from manyhands.planning.prediction.calibration import timestamps
 from manyhands.planning.prediction.calibration.patterns import make_compute_fn
-from manyhands.planning.prediction.calibration.retries import round_significant
+from manyhands.planning.prediction.profiles.exchange_timing import build_curves
 from manyhands.planning.prediction.profiles.measure import max_over_ranks
 
 #: Seconds for each kind of visit, and the minimum and maximum number of visits per worker.
@@ -97,21 +96,13 @@ def build_visit_curves(by_worker: Sequence[VisitTimes], transport: str, ranks: i
     for visits in by_worker:
         for operation, n_B, visit_s in visits:
             by_size.setdefault(operation, {}).setdefault(n_B, []).append(visit_s)
-    fitted = []
-    for operation, sizes in sorted(by_size.items()):
-        knots = [(n_B, *timestamps.compute_median_and_spread(np.array(sizes[n_B]))) for n_B in sorted(sizes)]
-        fitted.append(
-            OperationCurve(
-                transport=transport,
-                operation=operation,
-                ranks=ranks,
-                sizes_B=tuple(n_B for n_B, _, _ in knots),
-                seconds=tuple(round_significant(s) for _, s, _ in knots),
-                spread=tuple(round_significant(s, 2) for _, _, s in knots),
-                oversubscribed=ranks > cpus.count_usable_cores(),
-            )
-        )
-    return tuple(fitted)
+    measured = []
+    for operation, visits_s in sorted(by_size.items()):
+        sizes_B = sorted(visits_s)
+        medians = [timestamps.compute_median_and_spread(np.array(visits_s[n_B])) for n_B in sizes_B]
+        seconds, spread = zip(*medians, strict=True)
+        measured.append({"sizes_B": sizes_B, "series": {operation: {"seconds": seconds, "spread": spread}}})
+    return build_curves(measured, transport, ranks)
 
 
 class _TimedCommunicator:

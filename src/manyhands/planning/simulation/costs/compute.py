@@ -11,7 +11,6 @@ updating a slice is proportional to its length.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -19,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from manyhands._internal.renamed import keep_old_names
+from manyhands._internal.timing import repeat_for, time_call
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.parallel.interfaces import Batch
 from manyhands.parallel.replica.data_replica import DataReplica
@@ -111,30 +111,40 @@ def _interpolate(points: Sequence[tuple[float, float]], samples: Any) -> Any:
     return interpolated if np.ndim(samples) else float(interpolated)
 
 
+class ReplicaTimer:
+    """Times a replica's steps on ``batches``. Creating it takes the first step, which finds the unused parameters."""
+
+    def __init__(self, replica: DataReplica, batches: Iterator[Batch]) -> None:
+        self._replica = replica
+        self._batches = batches
+        self.compute()
+        if replica.watching:
+            replica.settle(replica.reached())
+        self.update()
+
+    def compute(self) -> float:
+        """Compute the gradients of the next batch, and return the seconds that it took."""
+        batch = next(self._batches)
+        return time_call(lambda: self._replica.gradients(batch))
+
+    def update(self) -> float:
+        """Apply the optimizer's update, and return the seconds that it took."""
+        return time_call(self._apply_updates)
+
+    def _apply_updates(self) -> None:
+        for piece in self._replica.pieces:
+            self._replica.apply(piece, 0, piece.flat.numel())
+
+
 def measure_step(replica: DataReplica, batches: Iterator[Batch]) -> ComputeCost:
     """Time real training steps of one replica for `MEASURE_S` after a warm-up; return the median compute and update
     times.
     """
-    compute: list[float] = []
-    update: list[float] = []
-    step, deadline = 0, float("inf")
     count = next(batches).count
-    while step <= WARMUP_STEPS or time.perf_counter() < deadline:
-        batch = next(batches)
-        start = time.perf_counter()
-        replica.gradients(batch)
-        computed = time.perf_counter()
-        for buffer in replica.pieces:
-            replica.apply(buffer, 0, buffer.flat.numel())
-        updated = time.perf_counter()
-        if step == 0 and replica.watching:
-            replica.settle(replica.reached())
-        if step == WARMUP_STEPS:
-            deadline = updated + MEASURE_S
-            compute.clear()
-            update.clear()
-        compute.append(computed - start)
-        update.append(updated - computed)
-        step += 1
-    elements = sum(buffer.flat.numel() for buffer in replica.pieces)
-    return ComputeCost(float(np.median(compute)), float(np.median(update)), count, elements)
+    timer = ReplicaTimer(replica, batches)
+    for _ in range(1, WARMUP_STEPS):
+        timer.compute()
+        timer.update()
+    times_s = [(timer.compute(), timer.update()) for _ in repeat_for(MEASURE_S, min_runs=2)]
+    compute_s, update_s = np.median(times_s, axis=0).tolist()
+    return ComputeCost(compute_s, update_s, count, sum(piece.flat.numel() for piece in replica.pieces))
