@@ -22,7 +22,6 @@ from manyhands.communication.gradients.rows import find_tables
 from manyhands.engine.tape import MIN_FACTORED_B
 from manyhands.parallel.replica.passes import get_model_arguments
 from manyhands.parallel.strategies.common.compressed import get_compressor
-from manyhands.parallel.strategies.synchronous import Synchronous
 from manyhands.tasks.data import Dataset
 from manyhands.training.plan import ResolvedPlan
 from manyhands.training.plan.engines import EAGER
@@ -65,7 +64,7 @@ def count_exchanged_B(plan: ResolvedPlan, model: nn.Module) -> float:
 def list_bucket_costs(task: Task, plan: ResolvedPlan, model: nn.Module, train: Dataset) -> list[BucketCost]:
     """Return the buckets of a step in the order in which they leave; none if the plan sends after the backward pass."""
     strategy, compressor, size = plan.strategy, get_compressor(plan.strategy), plan.workers
-    is_averaged = isinstance(strategy, Synchronous) and strategy.averages_gradients and strategy.parameters == "own"
+    is_averaged = strategy.averages_gradients and strategy.parameters == "own"
     if size == 1 or not is_averaged or build_cut(plan).is_partitioned or (compressor and not compressor.is_separable):
         return []
     samples = min(task.batch_size, len(train), MAX_PROBED_SAMPLES)
