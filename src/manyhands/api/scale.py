@@ -75,8 +75,7 @@ def scale(
     reason; if none can, the first reason is raised as `BadInput`.
     """
     from manyhands.planning.cluster import Cluster, load
-    from manyhands.planning.simulation.faults.failures import parse_failures
-    from manyhands.planning.simulation.simulator import SimulationOptions, parse_straggler_list
+    from manyhands.planning.simulation.simulator import parse_options
 
     _check_arguments(task, workers, critical_batch=critical_batch, price=price_per_worker_hour, compute_s=compute_s)
     if critical_batch is not None and not grow_batch:
@@ -84,10 +83,7 @@ def scale(
             f"critical_batch={critical_batch:g} with a fixed global batch: it matters only if the batch grows with the "
             "workers. Use --batch-per-worker (grow_batch=True), or leave it out."
         )
-    options = SimulationOptions(
-        parse_straggler_list(stragglers), None if failures is None else parse_failures(failures), compute_s, update_s
-    )
-    options.check()
+    options = parse_options(stragglers, failures, compute_s=compute_s, update_s=update_s)
     plan = plan or Plan()
     chosen = [
         parse_strategy(s) for s in ([strategies] if isinstance(strategies, str) else strategies or [plan.strategy])
@@ -175,7 +171,7 @@ def _build_baseline_run(
         assert parts is not None
         compute_s, update_s, batch = parts.compute, parts.update, min(batch, len(alone.splits.train))
     cost = ComputeCost(compute_s, update_s, batch, sum(piece.numel for piece in buffer_specs))
-    run = build_sized_run(task, alone.plan, cluster, options, alone.splits, buffer_specs, optimizer, cost)
+    run = build_sized_run(task, alone.plan, cluster, alone.splits, buffer_specs, optimizer, cost, shares_memory=True)
     if task.target_accuracy is None:
         return run
     every = max(1, run.count_steps_and_samples()[0] // TARGET_EVALUATIONS)

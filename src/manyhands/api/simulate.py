@@ -74,19 +74,17 @@ def simulate(
     from manyhands.planning.cluster import Cluster, load
     from manyhands.planning.prediction.large.layout import is_on_meta
     from manyhands.planning.simulation import simulator
-    from manyhands.planning.simulation.faults.failures import parse_failures
 
-    options = simulator.SimulationOptions(
-        simulator.parse_straggler_list(stragglers),
-        None if failures is None else parse_failures(failures),
-        compute_s,
-        update_s,
-        sizes,
-        evaluate,
-        trace is not None,
-        exact,
+    options = simulator.parse_options(
+        stragglers,
+        failures,
+        compute_s=compute_s,
+        update_s=update_s,
+        sizes=sizes,
+        evaluate=evaluate,
+        traced=trace is not None,
+        exact=exact,
     )
-    options.check()
     target = cluster if isinstance(cluster, Cluster) else load(cluster)
     plan = fit_plan_to_hosts(plan or Plan(), target)
     if not sizes:

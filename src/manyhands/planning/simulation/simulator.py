@@ -26,6 +26,7 @@ from manyhands.planning.simulation.faults.failures import (
     check_restarts,
     compute_expected_timeline,
     has_too_many_events,
+    parse_failures,
     sample_timeline,
 )
 from manyhands.planning.simulation.faults.stragglers import Delays, Stragglers, parse_stragglers
@@ -166,7 +167,17 @@ def run_simulation(
             return costs
 
         if options.sizes:
-            sized = build_sized_run(task, plan, cluster, options, splits, buffer_specs, optimizer, cost)
+            sized = build_sized_run(
+                task,
+                plan,
+                cluster,
+                splits,
+                buffer_specs,
+                optimizer,
+                cost,
+                options.stragglers,
+                shares_memory=shares_memory,
+            )
             if options.exact or options.traced or buckets or not large.is_large(sized):
                 outcome = sized_run.run(sized, prices, spans)
             else:
@@ -236,11 +247,13 @@ def build_sized_run(
     task: Task,
     plan: ResolvedPlan,
     cluster: Cluster,
-    options: SimulationOptions,
     splits: Splits,
     buffer_specs: list[FlatBufferSpec],
     optimizer: torch.optim.Optimizer,
     cost: ComputeCost,
+    stragglers: Sequence[Stragglers] = (),
+    *,
+    shares_memory: bool,
 ) -> sized_run.SizedRun:
     """Build the settings of a simulation that tracks only tensor sizes, not values."""
     return sized_run.SizedRun(
@@ -252,8 +265,8 @@ def build_sized_run(
         task.batch_size,
         task.length,
         cost,
-        Delays(options.stragglers, plan.workers, task.seed),
-        cluster.count_nodes(plan.workers) == 1,
+        Delays(stragglers, plan.workers, task.seed),
+        shares_memory,
         task.clip,
         describe_unequal_workers(plan, cluster, cost, task.batch_size),
     )
@@ -333,9 +346,12 @@ def summarize_outcome(
     )
 
 
-def parse_straggler_list(value: Sequence[Stragglers | str] | Stragglers | str | None) -> tuple[Stragglers, ...]:
-    """Parse straggler models from one description or several."""
-    if value is None:
-        return ()
-    descriptions = [value] if isinstance(value, str | Stragglers) else value
-    return tuple(parse_stragglers(description) for description in descriptions)
+def parse_options(
+    stragglers: Sequence[Stragglers | str] | Stragglers | str | None, failures: Failures | str | None, **others: Any
+) -> SimulationOptions:
+    """Parse one straggler model or several, and a failure model; return them with the ``others`` as checked options."""
+    descriptions = [stragglers] if isinstance(stragglers, str | Stragglers) else stragglers
+    kinds = () if descriptions is None else tuple(map(parse_stragglers, descriptions))
+    options = SimulationOptions(kinds, None if failures is None else parse_failures(failures), **others)
+    options.check()
+    return options

@@ -11,8 +11,6 @@ import dataclasses
 import itertools
 import time
 
-import numpy as np
-
 from manyhands.errors import BadInput
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.large.step import calculate_meta_profile
@@ -71,12 +69,9 @@ def _repeat_step(
     factors = itertools.islice(PooledDelays(options.stragglers, plan.workers, context.task.seed).rows(), simulated)
     rest_s = parts.communicate + parts.update
     clocks = lockstep.replay((parts.compute * row for row in factors), plan.workers, period=1, exchange_s=rest_s)
-    times = steps / simulated
+    clocks.set_totals([(steps / simulated, clocks)])
     clocks = dataclasses.replace(
         clocks,
-        last=np.multiply(times, clocks.last).tolist(),
-        wait_s=np.multiply(times, clocks.wait_s).tolist(),
-        compute_s=times * clocks.compute_s,
         communicate_s=steps * parts.communicate,
         update_s=steps * parts.update,
         sent_B=round(steps * predicted.sent_B_per_step),

@@ -34,14 +34,14 @@ from manyhands.planning.prediction.profiles.pipeline_stage import END_ACTION
 from manyhands.planning.prediction.profiles.profile import StepProfile
 from manyhands.planning.simulation.costs.buckets import count_exchanged_B, list_bucket_costs
 from manyhands.planning.simulation.costs.exchange import ExchangeCosts
-from manyhands.planning.simulation.faults.stragglers import Delays, RecordedDelays
+from manyhands.planning.simulation.faults.stragglers import RecordedDelays
 from manyhands.planning.simulation.replica import describe_flat_buffers
 from manyhands.planning.simulation.result import SimulationOutcome
-from manyhands.planning.simulation.simulator import summarize_outcome
+from manyhands.planning.simulation.simulator import build_sized_run, summarize_outcome
 from manyhands.planning.simulation.sized import lockstep
 from manyhands.planning.simulation.sized import run as sized_run
 from manyhands.planning.simulation.spans import VirtualTrace
-from manyhands.planning.simulation.unequal_workers import UnequalWorkers, describe_unequal_workers
+from manyhands.planning.simulation.unequal_workers import describe_unequal_workers
 from manyhands.tasks.optim import optimizers
 from manyhands.training.plan import ResolvedPlan
 from manyhands.training.plan.partitioning import build_cut
@@ -138,10 +138,6 @@ def compute_step_cost(
     return CostEstimate(summary, prices.sources, prices.spread_s, tuple(outcome.notes))
 
 
-def _describe_workers(context: PredictionContext, plan: ResolvedPlan, profile: StepProfile) -> UnequalWorkers | None:
-    return describe_unequal_workers(plan, context.cluster, profile.cost, context.task.batch_size)
-
-
 def list_requested_operations(context: PredictionContext, plan: ResolvedPlan) -> list[CommOperation]:
     """List the communication operations of a few steps of a plan's strategy; empty if they depend on tensor values."""
     numel = sum(p.numel() for p in context.model.parameters() if p.requires_grad)
@@ -183,20 +179,12 @@ def _simulate_strategy(
         shares_memory = get_transport(plan.transport).shares_memory
     else:
         shares_memory = context.cluster.count_nodes(workers) == 1 and prices.between_hosts is None
-    run = sized_run.SizedRun(
-        strategy=plan.strategy,
-        workers=workers,
-        pieces=describe_flat_buffers(context.model, optimizer),
-        optimizer=optimizer,
-        samples=max(len(context.splits.train), task.batch_size),
-        batch_size=task.batch_size,
-        length={"epochs": None, "steps": context.steps},
-        cost=profile.cost,
-        delays=RecordedDelays(profile.factors, workers) if profile.factors.size else Delays((), workers, task.seed),
-        shares_memory=shares_memory,
-        clip=task.clip,
-        unequal=_describe_workers(context, plan, profile),
+    buffer_specs = describe_flat_buffers(context.model, optimizer)
+    run = build_sized_run(
+        task, plan, context.cluster, context.splits, buffer_specs, optimizer, profile.cost, shares_memory=shares_memory
     )
+    if profile.factors.size:
+        run = replace(run, delays=RecordedDelays(profile.factors, workers))
     steps = min(steps, max(MAX_RANK_STEPS // workers, 20))
     warmup, later_strategy = plan.strategy.split_warmup()
     if warmup >= context.steps or context.steps <= steps:
@@ -225,6 +213,7 @@ def _replay_in_lockstep(
     ``in_model_s``: the cost of a step's exchanges inside a partitioned model.
     """
     workers = plan.workers
+    batch = context.task.batch_size
     profile = _declare_rare_exchanges(context, plan, profile)
     exchanges = [
         (op, times) for op, times in profile.exchanges if op.purpose != "cut" and op.purpose not in UNMEASURED_PURPOSES
@@ -237,10 +226,10 @@ def _replay_in_lockstep(
     timed_steps, measured_ranks = measured_s.shape
     steps = timed_steps + -timed_steps % (period or 1)  # in whole periods
     steps_s = measured_s[:, np.arange(workers) % measured_ranks]
-    if plan.mesh["pipeline"] == 1 and (unequal := _describe_workers(context, plan, profile)) is not None:
+    if plan.mesh["pipeline"] == 1 and (unequal := describe_unequal_workers(plan, context.cluster, profile.cost, batch)):
         own_s = steps_s - in_model_s
         if unequal.weights:
-            own_s += profile.cost.compute(np.array(unequal.split(context.task.batch_size))) - profile.compute_s
+            own_s += profile.cost.compute(np.array(unequal.split(batch))) - profile.compute_s
         steps_s = own_s * unequal.slowdowns + in_model_s
 
     counted = [(op, times) for op, times in profile.exchanges if op.purpose in ("step", "cut")]
@@ -255,7 +244,7 @@ def _replay_in_lockstep(
         update_s=profile.update_s * steps,
         sent_B=round(sent_B * steps),
     )
-    return SimulationOutcome(clocks, steps=steps, samples=steps * context.task.batch_size, epochs=0.0, how="mirrored")
+    return SimulationOutcome(clocks, steps=steps, samples=steps * batch, epochs=0.0, how="mirrored")
 
 
 def _declare_rare_exchanges(context: PredictionContext, plan: ResolvedPlan, profile: StepProfile) -> StepProfile:
