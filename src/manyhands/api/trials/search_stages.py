@@ -25,6 +25,7 @@ from manyhands.launch import environment
 from manyhands.planning.prediction.auto import engine_choice
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.search import race, ranker
+from manyhands.planning.prediction.search.costs import ModeledPlanCosts
 from manyhands.planning.prediction.search.findings import SearchState
 from manyhands.planning.prediction.search.memory_filter import to_plain_plan
 from manyhands.planning.prediction.search.ranking import Ranked, get_sort_key
@@ -63,12 +64,12 @@ class SearchStages:
         self,
         context: PredictionContext,
         findings: SearchState,
-        pricer: ranker.PlanCostModel,
+        costs: ModeledPlanCosts,
         deadline: float,
         *,
         any_engine: bool,
     ) -> None:
-        self._given, self._findings, self._pricer, self._deadline = context, findings, pricer, deadline
+        self._given, self._findings, self._costs, self._deadline = context, findings, costs, deadline
         self._any_engine = any_engine
         self._runs: dict[ResolvedPlan, list[ShortRun]] = {}
         self._refusals: dict[tuple[str, str], str] = {}  # by engine and device
@@ -167,7 +168,7 @@ class SearchStages:
             yield
 
     def _run_first_trial(self, plan: ResolvedPlan) -> SearchWork:
-        if (ready := ranker.prepare_plan(plan, self._findings, self._pricer, self._dry_run)) is not None:
+        if (ready := ranker.prepare_plan(plan, self._findings, self._costs, self._dry_run)) is not None:
             yield from self._run_round([ready], FIRST_RUN_S)
 
     def _run(self, plan: ResolvedPlan, round_number: int, seconds: float) -> None:
@@ -248,7 +249,7 @@ class SearchStages:
     def _model_plans(self) -> SearchWork:
         for plan in list(self._findings.waiting):
             self._assign_best_engine(plan)
-        yield from ranker.estimate_plans(self._findings, self._pricer, self._dry_run)
+        yield from ranker.estimate_plans(self._findings, self._costs, self._dry_run)
 
     # -- learning ------------------------------------------------------------------------------------------------------
 

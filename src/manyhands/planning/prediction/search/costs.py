@@ -32,7 +32,6 @@ from manyhands.planning.prediction.profiles.measured_step import count_co_runner
 from manyhands.planning.prediction.profiles.profile import StepProfile
 from manyhands.planning.prediction.profiles.sources import get_step_profile
 from manyhands.planning.prediction.search.memory_filter import MemoryFilter, to_plain_plan
-from manyhands.planning.prediction.search.ranker import PlanCostModel
 from manyhands.planning.prediction.step_time import ERRORS_BY_SOURCE, Prediction, Source
 from manyhands.planning.prediction.step_time.step_cost import count_steps_to_simulate, lengthen_run
 from manyhands.planning.simulation.costs.compute import ComputeCost
@@ -57,7 +56,7 @@ MAX_PROFILED_PLANS = 8
 ProfilingSetup = tuple[int, int, str]
 
 
-class ModeledPlanCosts(MemoryFilter, PlanCostModel):
+class ModeledPlanCosts(MemoryFilter):
     """Estimates the cost of plans for a task on a cluster; `MemoryFilter` checks their memory."""
 
     def __init__(self, context: PredictionContext, *, compute: Source | None = None, fresh: bool = False) -> None:
@@ -70,7 +69,7 @@ class ModeledPlanCosts(MemoryFilter, PlanCostModel):
         self.measuring_s = 0.0
 
     def begin(self, plans: Sequence[ResolvedPlan]) -> None:
-        """Measure the steps that are needed to estimate the cost of ``plans``."""
+        """Measure the steps that are needed to estimate the cost of ``plans``; no others may be estimated afterwards."""
         start = time.perf_counter()
         needed: dict[ProfilingSetup, dict[int, ResolvedPlan]] = {}
         for plan in plans:
@@ -87,6 +86,9 @@ class ModeledPlanCosts(MemoryFilter, PlanCostModel):
         self.measuring_s += time.perf_counter() - start
 
     def effort(self, plan: ResolvedPlan) -> tuple[str, float]:
+        """Return how expensive it is to estimate a plan: the name of a search budget, and the fraction of that budget
+        used (0 if negligible).
+        """
         mode = "numbers" if build_cut(plan).is_partitioned else self._how(plan.strategy, min(plan.workers, 2))
         if mode == "numbers":
             if self._compute != "measured":
@@ -111,6 +113,7 @@ class ModeledPlanCosts(MemoryFilter, PlanCostModel):
         )
 
     def price(self, plan: ResolvedPlan) -> Prediction:
+        """Predict the cost of ``plan``. Raise `BadInput` if it cannot be predicted."""
         mode = "numbers" if build_cut(plan).is_partitioned else self._how(plan.strategy, min(plan.workers, 2))
         profile = None if mode == "numbers" else self._interpolate_profile(plan)
         steps = SIMULATED_STEPS_PER_RANK if mode == "ranks" else SIMULATED_STEPS

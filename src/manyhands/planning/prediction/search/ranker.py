@@ -4,7 +4,7 @@
 2. Estimate the plans that need only a simulation of a few milliseconds.
 3. Sort the expensive ones (their own step must be measured, or their ranks simulated one by one) by their time
    without communication. Reject those that could not be the fastest even then, and those beyond the budget of the
-   `PlanCostModel`. Check the others in a dry run on the model, then measure or simulate them.
+   `ModeledPlanCosts`. Check the others in a dry run on the model, then measure or simulate them.
 
 An error never ends a search: whatever training or measuring a plan would raise becomes the reason for rejecting it.
 """
@@ -15,13 +15,12 @@ import contextlib
 import dataclasses
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Protocol
 
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError, Problem
+from manyhands.planning.prediction.search.costs import ModeledPlanCosts
 from manyhands.planning.prediction.search.findings import SamplesToTarget, SearchState
 from manyhands.planning.prediction.search.ranking import MAX_SHOWN_PLANS, Ranked, Ranking
-from manyhands.planning.prediction.step_time import Prediction
 from manyhands.training.plan import PlanResolution, ResolvedPlan
 
 #: Fraction of memory left free, for the error of the prediction and for other programs.
@@ -30,33 +29,9 @@ MEMORY_MARGIN = 0.10
 MIN_ESTIMATION_S = 2.0
 
 
-class PlanCostModel(Protocol):
-    """Estimates the time and memory of resolved plans."""
-
-    def begin(self, plans: Sequence[ResolvedPlan]) -> None:
-        """Prepare to estimate the given plans; the other methods are called only with these plans."""
-
-    def effort(self, plan: ResolvedPlan) -> tuple[str, float]:
-        """Return how expensive it is to estimate a plan: the name of a search budget, and the fraction of that budget
-        used (0 if negligible).
-        """
-
-    def least_s(self, plan: ResolvedPlan) -> float:
-        """Return a lower bound for the seconds of an epoch."""
-
-    def price(self, plan: ResolvedPlan) -> Prediction:
-        """Predict the cost of ``plan``. Raise `BadInput` if it cannot be predicted."""
-
-    def short(self, plan: ResolvedPlan, margin: float) -> Problem | None:
-        """Return the memory shortfall if a fraction ``margin`` must stay free, or None if the plan fits."""
-
-    def needed_B(self, plan: ResolvedPlan) -> int | None:
-        """Return the bytes that the largest worker needs, or None if unknown. May take a tenth of a second."""
-
-
 def estimate_plans(
     findings: SearchState,
-    cost_model: PlanCostModel,
+    cost_model: ModeledPlanCosts,
     dry_run: Callable[[PlanResolution], PlanResolution] = lambda resolved: resolved,
 ) -> Iterator[None]:
     """Estimate the cost of a search's waiting plans, cheap estimates first, yielding wherever the search may stop.
@@ -103,7 +78,7 @@ def estimate_plans(
 def prepare_plan(
     plan: ResolvedPlan,
     findings: SearchState,
-    cost_model: PlanCostModel,
+    cost_model: ModeledPlanCosts,
     dry_run: Callable[[PlanResolution], PlanResolution],
 ) -> ResolvedPlan | None:
     """Check a waiting plan in a dry run and return it resolved; None if it cannot work or does not fit into memory."""
@@ -117,7 +92,7 @@ def prepare_plan(
 
 
 def filter_by_memory(
-    plans: Sequence[ResolvedPlan], cost_model: PlanCostModel, findings: SearchState
+    plans: Sequence[ResolvedPlan], cost_model: ModeledPlanCosts, findings: SearchState
 ) -> list[ResolvedPlan]:
     """Return the plans that fit into memory, and reject the others, naming an example of a plan that fits."""
     shortfalls: dict[ResolvedPlan, Problem | None] = {}
@@ -133,7 +108,7 @@ def filter_by_memory(
     return fit
 
 
-def add_memory_estimates(ranking: Ranking, cost_model: PlanCostModel) -> Ranking:
+def add_memory_estimates(ranking: Ranking, cost_model: ModeledPlanCosts) -> Ranking:
     """Return ``ranking`` with memory estimates for the plans that will be shown."""
 
     def add_to_entry(entry: Ranked) -> Ranked:
