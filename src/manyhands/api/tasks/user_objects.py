@@ -81,8 +81,7 @@ def build_model_and_data(
     from manyhands.tasks.data.loading import reopen_data
 
     seed = task.seed if data_seed == "task" else data_seed
-    generator = torch.get_rng_state()
-    try:
+    with torch.random.fork_rng(devices=[]):
         with wrap_user_errors("data", task.data):
             # The workers' own data set stays unopened.
             splits = data.load(reopen_data(task.data), folder=data_dir, seed=seed)
@@ -94,8 +93,6 @@ def build_model_and_data(
         if isinstance(spec, SpecWithSample) and has_parameter_values(model):
             _check_sample_fits(model, spec, splits.train.rows(torch.tensor([0])), task.loss)
         return model, splits
-    finally:
-        torch.set_rng_state(generator)
 
 
 @contextlib.contextmanager

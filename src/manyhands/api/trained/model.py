@@ -103,13 +103,10 @@ class TrainedModel(nn.Module):
         probabilities  add those of all classes
         on_error       ``raise`` raises `BadInput` for a sample that cannot be read, and accepts other differences
         """
-        options: dict[str, Any] = {
-            "max_tokens": max_tokens,
-            "strict": strict,
-            "copy": copy,
-            "probabilities": probabilities,
-        }
-        return [answer for batch in self.iter_answers(source, on_error=on_error, **options) for answer in batch]
+        batches = self.iter_answers(
+            source, max_tokens=max_tokens, strict=strict, copy=copy, probabilities=probabilities, on_error=on_error
+        )
+        return [answer for batch in batches for answer in batch]
 
     def iter_answers(
         self,

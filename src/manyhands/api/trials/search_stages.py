@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from manyhands.api.plans.model_size import explain_slower_engine
+from manyhands.api.tasks.user_objects import count_parameters_B
 from manyhands.api.trials import trial_run
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.errors import ManyhandsError
@@ -309,11 +310,7 @@ class SearchStages:
 
     def _can_simulate(self, plan: ResolvedPlan) -> bool:
         """Return whether every worker holds the whole model, and this process can hold all workers."""
-        needed_B = (
-            PARAMETER_COPIES_PER_WORKER
-            * plan.workers
-            * sum(p.numel() * p.element_size() for p in self._given.model.parameters())
-        )
+        needed_B = PARAMETER_COPIES_PER_WORKER * plan.workers * count_parameters_B(self._given.model)
         whole = not build_cut(plan).is_partitioned and not plan.strategy.updates_during_passes
         return whole and needed_B <= (environment.get_memory_B() or math.inf) / 2
 
@@ -322,11 +319,8 @@ class SearchStages:
 
         The random generators are restored afterwards. The model needs no restoring: workers get copies.
         """
-        generators = random_state.get_states()
-        try:
+        with random_state.preserve():
             return curve.simulate(self._given, entry)
-        finally:
-            random_state.set_states(generators)
 
 
 def _get_workers_and_threads(plan: ResolvedPlan) -> tuple[int, int]:

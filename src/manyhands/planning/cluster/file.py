@@ -230,13 +230,10 @@ def _parse_text(table: Mapping[str, Any], name: str, location: EntryLocation) ->
 
 
 def _format_missing_entry(name: str, rule: PlausibleRange | None) -> str:
-    example = f'{name} = "…"' if rule is None else _format_example(name, rule)
-    range_hint = (
-        ""
-        if rule is None
-        else f" {rule.description[0].upper()}{rule.description[1:]} lies between {rule.format_range()}."
-    )
-    return f"{name} is missing; e.g. {example}.{range_hint}"
+    if rule is None:
+        return f'{name} is missing; e.g. {name} = "…".'
+    subject = rule.description[0].upper() + rule.description[1:]
+    return f"{name} is missing; e.g. {_format_example(name, rule)}. {subject} lies between {rule.format_range()}."
 
 
 def _format_example(name: str, rule: PlausibleRange) -> str:

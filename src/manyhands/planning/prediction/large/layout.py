@@ -214,7 +214,6 @@ class PlanLayout:
                     forward=tuple(event for event in forward if event[1]),
                     backward=(*(event for event in backward if event[1]), *(finished if len(self.stages) == 1 else ())),
                     inputs_B=layers[0].inputs_B,
-                    outputs_B=self.get_hop_B(stage),
                     returned_B=0 if is_last else self.stages[stage + 1][0].gradients_B,
                     operators=frozenset(op.name for record in records for op in record.operators),
                 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Iterator
 
@@ -86,11 +87,9 @@ def diagnose_memory(
         return None
     suggestions = []
     for change, other_task, other_plan in _iter_smaller_alternatives(task, plan, is_large=is_on_meta(model)):
-        try:
+        with contextlib.suppress(BadInput):
             if find_problem(other_task, other_plan) is None:
                 suggestions.append(change)
-        except BadInput:
-            continue
         if len(suggestions) == 3:
             break
     cure = (

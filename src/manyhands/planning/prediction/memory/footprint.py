@@ -37,7 +37,6 @@ from typing import Any
 
 from torch import nn
 
-from manyhands._internal.tensor_trees import list_tensors
 from manyhands.communication import get_transport
 from manyhands.communication.topology import split_evenly
 from manyhands.communication.transports.shared.communicator import STAGING_B
@@ -406,9 +405,6 @@ def _estimate_data_memory(task: Task, splits: Splits, plan: ResolvedPlan, folder
     if isinstance(task.data, str):
         data_set = get_dataset_memory(task.data, folder, fingerprint_data(splits))
         return DatasetMemory(copies * (data_set.kept_B + order_B), copies * data_set.peak_B)
-    kept_B = sum(
-        sum(x.nbytes for x in (*list_tensors(part.inputs), *list_tensors(part.target)))
-        for part in (splits.train, splits.test)
-        if isinstance(part, Arrays)
-    )
+    in_memory = [part for part in (splits.train, splits.test) if isinstance(part, Arrays)]
+    kept_B = count_tree_B([(part.inputs, part.target) for part in in_memory])
     return DatasetMemory(kept_B + order_B, kept_B)

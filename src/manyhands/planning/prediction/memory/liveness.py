@@ -57,7 +57,6 @@ class PassMemory:
     forward: MemoryEvents
     backward: MemoryEvents = ()
     inputs_B: int = 0
-    outputs_B: int = 0
     returned_B: int = 0  # gradients of the outputs, which the next stage sends
     #: Torch's names of the operators: they determine which kernels run.
     operators: frozenset[str] = frozenset()
@@ -186,14 +185,13 @@ def _trace_stages(
         differentiable = [x for x in list_tensors(out) if x.requires_grad]
         next_inputs = tree_map_only(Tensor, _make_next_input, out)
         output_gradients = [torch.ones_like(x) for x in differentiable]
-        sizes = [count_tree_B(tree) for tree in (value, out, [] if last else output_gradients)]
+        inputs_B = count_tree_B(value)
+        returned_B = 0 if last else count_tree_B(output_gradients)
         with watch:
             if differentiable:
                 torch.autograd.backward(differentiable, output_gradients)
         del out, differentiable
-        by_stage.append(
-            PassMemory(forward, watch.pop_events(), sizes[0], sizes[1], sizes[2], frozenset(watch.operators))
-        )
+        by_stage.append(PassMemory(forward, watch.pop_events(), inputs_B, returned_B, frozenset(watch.operators)))
         value = next_inputs
     return by_stage
 

@@ -137,29 +137,29 @@ class OperatorTable:
                 by_name[row.name].append(row)
                 self._hits[get_operator_key(row)] = row
         self._rows = by_name
-        self._names = dict[str, _OperatorFit]()
+        self._fits = dict[str, _OperatorFit]()
         operators = [x for same_name in by_name.values() for x in same_name if x.phase != "update"]
         operator_quantities = np.array([get_cost_terms(x) for x in operators]).reshape(-1, 4)
         self._roof = (
             fit_nonnegative(operator_quantities, np.array([x.seconds for x in operators])) if operators else None
         )
 
-    def find_exact(self, x: TracedOperator) -> tuple[float, float] | None:
-        """Return seconds and relative error if exactly this operator was measured, else None."""
-        row = self._hits.get(get_operator_key(x))
-        return None if row is None else (row.seconds, row.spread)
+    def estimate(self, x: TracedOperator) -> tuple[str, float, float] | None:
+        """Return the source of an operator's time, its seconds and their relative error.
 
-    def interpolate(self, x: TracedOperator) -> tuple[float, float] | None:
-        """Interpolate seconds and relative error between measured operators of the same name; None without any."""
-        if x.name not in self._rows:
-            return None
-        name = self._names.get(x.name)
-        if name is None:
-            name = self._names[x.name] = _OperatorFit(self._rows[x.name])
-        return name.predict_s(x), name.error
-
-    def estimate_by_roofline(self, x: TracedOperator) -> tuple[float, float] | None:
-        """Estimate an operator's seconds and relative error from one roofline fitted to all measured operators; return
-        None if none were measured.
+        The last resort is one roofline fitted to all measured operators; return None if none were measured.
         """
-        return None if self._roof is None else (float(np.dot(get_cost_terms(x), self._roof)), FALLBACK_ERROR)
+        if (row := self._hits.get(get_operator_key(x))) is not None:
+            return "hit", row.seconds, row.spread
+        if x.name in self._rows:
+            return "interpolation", *self.interpolate(x)
+        if self._roof is None:
+            return None
+        return "fallback", float(np.dot(get_cost_terms(x), self._roof)), FALLBACK_ERROR
+
+    def interpolate(self, x: TracedOperator) -> tuple[float, float]:
+        """Interpolate seconds and relative error between the measured operators of the same name."""
+        if x.name not in self._fits:
+            self._fits[x.name] = _OperatorFit(self._rows[x.name])
+        fit = self._fits[x.name]
+        return fit.predict_s(x), fit.error

@@ -68,7 +68,9 @@ def estimate_step(
     errors: Counter[str] = Counter()
     products_s = 0.0
     for x, times in Counter(step).items():
-        source, operator_s, error = _estimate_operator(x, operator_table, device, threads, co_runners)
+        source, operator_s, error = operator_table.estimate(x) or _estimate_by_data_sheet(
+            x, device, threads, co_runners
+        )
         seconds[x.phase] += times * operator_s
         products_s += times * operator_s * (x.phase != "update" and x.name in ("mm", "bmm", "addmm", "baddbmm"))
         by_source[source] += times * operator_s
@@ -92,15 +94,9 @@ def _build_lookup(table: tuple[OperatorTime, ...], threads: int, co_runners: int
     return OperatorTable(x for x in table if (x.threads, x.co_runners) == (threads, co_runners))
 
 
-def _estimate_operator(
-    x: TracedOperator, table: OperatorTable, device: Device | None, threads: int, co_runners: int
+def _estimate_by_data_sheet(
+    x: TracedOperator, device: Device | None, threads: int, co_runners: int
 ) -> tuple[str, float, float]:
-    if (estimate := table.find_exact(x)) is not None:
-        return "hit", *estimate
-    if (estimate := table.interpolate(x)) is not None:
-        return "interpolation", *estimate
-    if (estimate := table.estimate_by_roofline(x)) is not None:
-        return "fallback", *estimate
     if device is None:
         raise BadInput(
             f"the table has no operator measured with threads={threads} and co_runners={co_runners}, and there is no "

@@ -6,13 +6,13 @@ live model keeps its identity when layers are added or frozen.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 from torch import nn
 
+from manyhands._internal.cache import hash_key
 from manyhands.tasks.data import Splits
 
 
@@ -38,4 +38,4 @@ def _layout(tree: Any) -> Any:
 
 
 def _hash(*values: object) -> str:
-    return hashlib.sha256(repr(values).encode()).hexdigest()[:32]
+    return hash_key(repr(values))
