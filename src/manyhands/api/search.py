@@ -186,9 +186,8 @@ def search(
     if local:
         plans = _keep_faithful_plans(plans, context, lists, notes)
     findings.decide(plans, _make_resolver(context, notes, by_runs=by_runs, runs=by_runs or measure > 0))
-    seconds = seconds or (
-        DEFAULT_SEARCH_S if by_runs or goal is not None else math.inf
-    )  # a model's work has its own limits
+    # A model's work has its own limits.
+    seconds = seconds or (DEFAULT_SEARCH_S if by_runs or goal is not None else math.inf)
     stages = SearchStages(context, findings, estimator, start + seconds, any_engine=by_runs and base.engine == AUTO)
 
     def answer(not_reached: str) -> Ranking:

@@ -17,7 +17,7 @@ from manyhands.training.run import RunState
 
 #: The step of the first check. If that step takes `SLOW_STEP_S`, the warm-up ends there: allocations then weigh little.
 FIRST_CHECK_STEP, SLOW_STEP_S = 2, 0.1
-#: While the engine records, as for the first lengths of padded texts, the warm-up goes on, for up to so many steps.
+#: The longest warm-up in steps; it goes on while the engine records, as for the first lengths of padded texts.
 MAX_WARM_UP_STEPS = 16
 #: Such steps differ, so they are timed for at least this share of the time that their warm-up has taken.
 MIN_SHARE_OF_WARM_UP = 0.25

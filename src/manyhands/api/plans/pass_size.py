@@ -38,9 +38,9 @@ from manyhands.training.plan.context import get_worker_overhead_B
 from manyhands.training.plan.partitioning import build_cut
 from manyhands.training.task import Task, format_spec
 
-#: The activations of a pass take at most so much, unless a single sample has more.
+#: The maximum bytes of a pass's activations, unless a single sample has more.
 MAX_PASS_B = 2**30
-#: The heap grows by so many times the bytes that are live, since freed blocks leave holes.
+#: The ratio of the heap's growth to the bytes that are live, since freed blocks leave holes.
 HEAP_FACTOR = 2
 #: Recomputed layers leave as many holes for fewer live bytes. Their passes get this share of the room.
 RECOMPUTED_SHARE = 0.25
@@ -141,7 +141,7 @@ class _Job:
         return traced.kept_B, compute_peak_B((*traced.forward, *traced.backward)) - traced.kept_B
 
     def predict_B(self, samples: int, *, recomputes: bool) -> int:
-        """Return the peak of a pass over so many of the largest samples."""
+        """Return the peak of a pass over the largest ``samples`` samples."""
         kept_B, further_B = self._trace_B(recomputes)
         # Most of the rest is a layer that is computed again, or else a chunk of logits and a weight's gradient.
         return samples * kept_B + (samples if recomputes else 1) * further_B

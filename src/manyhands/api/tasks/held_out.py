@@ -1,8 +1,8 @@
 """Try the default training of a table or of images on rows that are held out from its training rows.
 
 The trial finds the epoch after which the default network only overfits, and whether it then beats a linear model by
-more than chance would. The run itself trains on all training rows, for so long or with the linear model. The test set
-takes no part in either choice.
+more than chance would. The run itself trains on all training rows, until that epoch or with the linear model. The
+test set takes no part in either choice.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from manyhands.tasks.models.factory import is_built_in
 from manyhands.tasks.optim import optimizers, schedules
 from manyhands.training.task import Task
 
-#: A trial takes at most so many rows and so many of their numbers. More rows are rarely overfitted within a few epochs.
+#: The maximum rows of a trial, and numbers in these rows. More rows are rarely overfitted within a few epochs.
 MAX_ROWS, MAX_NUMBERS = 30_000, 25_000_000
 #: Of fewer rows, none can be spared.
 MIN_ROWS = 30
 #: A trial holds out one part in `FOLDS`, and further ones in turn while it has fewer rows or has taken few products.
 FOLDS, ENOUGH_HELD_OUT, MAX_TRIAL_PRODUCTS = 5, 2000, 3e10
-#: The network has to be better by so many standard errors.
+#: The lead that the network needs over the linear model, in standard errors.
 MIN_ADVANTAGE = 1.5
-#: The linear model takes about so many steps, on batches of at most so many rows and numbers.
+#: The approximate steps of the linear model, and the maximum rows and numbers in one of its batches.
 LINEAR_STEPS, MAX_LINEAR_BATCH, MAX_LINEAR_NUMBERS = 400, 4096, 2**21
 #: A training with fewer products, of a parameter and a sample, takes about a second.
 MAX_TINY_PRODUCTS = 3e9
@@ -57,7 +57,7 @@ class LinearBaseline(NamedTuple):
 
 
 def is_tiny(task: Task, model: nn.Module, splits: Splits, *, epochs: int | None = None) -> bool:
-    """Return whether a perceptron's training on a file, or so many of its epochs, takes about a second at most."""
+    """Return whether a perceptron's training on a file, or ``epochs`` epochs of it, takes about a second at most."""
     if (splits.description or {}).get("kind") not in _KINDS or any(p.dim() > 2 for p in model.parameters()):
         return False
     samples = (epochs or task.epochs or 1) * len(splits.train)
@@ -150,9 +150,8 @@ def _plan_linear(splits: Splits, rows: int) -> dict[str, Any]:
     decay = (2 if splits.class_names is None or splits.classes == 2 else 1) / rows
     epochs = math.ceil(LINEAR_STEPS / batches)
     optimizer = f"adam(lr={min(0.2, 1 / math.sqrt(features), 30 / features):.2g}"
-    if (splits.description or {})[
-        "kind"
-    ] == "images":  # pixels move together, and Adam would weigh their noise too much
+    # Pixels move together, and Adam would weigh their noise too much.
+    if (splits.description or {})["kind"] == "images":
         optimizer = f"sgd(lr={min(1, 40 / features):.2g}, momentum=0.9, nesterov=True"
     return {
         "model": LINEAR_MODEL,

@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 Scores = dict[str, Any]
 ProgressFn = Callable[[int, int], object] | None
 
-#: A language model's batch has at most so many tokens, unless one sample has more.
+#: The maximum tokens in a language model's batch, unless one sample has more.
 _BATCH_TOKENS = 1024
 _BATCH_LOGITS = 2**23
 

@@ -210,10 +210,8 @@ class SearchStages:
             return [plan.engine]
         if explain_slower_engine(self._given.task, plan, self._given.model, self._given.splits):
             return [EAGER]
-        context, possible = (
-            self._given,
-            [name for name in ENGINES if not find_engine_problems(name, plan, plan.mesh, plan.device)],
-        )
+        context = self._given
+        possible = [name for name in ENGINES if not find_engine_problems(name, plan, plan.mesh, plan.device)]
         possible = [name for name in possible if not engine_choice.skips_user_code(name, context.task, context.model)]
         for name in possible:
             if (name, plan.device) not in self._refusals:

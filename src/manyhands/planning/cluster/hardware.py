@@ -193,7 +193,7 @@ class Cluster:
         return listed or self.get_link("within" if a == b else "between")
 
     def select_hosts(self, workers_by_host: Mapping[str, int]) -> Cluster:
-        """Return this cluster with only the given hosts, and so many workers on each."""
+        """Return this cluster with only the given hosts, and the given number of workers on each."""
         hosts = {
             name: replace(
                 self.hosts[name],

@@ -61,10 +61,8 @@ class BatchedGradients:
         step, rank = replica._comm.step, replica._comm.rank
         if self.disabled_reason or replica.watching or step is None or batch.total != batch.count * self._workers:
             return None
-        if (
-            replica._compute_loss_weight(batch.inputs, batch.target, batch.count) != batch.count
-        ):  # some labels are ignored
-            return None
+        if replica._compute_loss_weight(batch.inputs, batch.target, batch.count) != batch.count:
+            return None  # some labels are ignored
         if step != self._step:
             self._step, self._gradients = step, self._compute(replica, step)
         if self._gradients is None:

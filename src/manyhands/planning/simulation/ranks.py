@@ -166,9 +166,8 @@ class SizedWorld(GreenletWorld):
 
     def run(self, fn: Callable[..., Any], *args: Any) -> list[Any]:
         """Run ``fn`` on every rank with the garbage collector off: ranks create no reference cycles."""
-        self._requested: list[CommOperation | None] = [
-            None
-        ] * self.size  # what each rank will do when it is the earliest
+        # What each rank will do when it is the earliest.
+        self._requested: list[CommOperation | None] = [None] * self.size
         self._cost_s = [0.0] * self.size  # cost of the operation that each rank began last
         collecting = gc.isenabled()
         gc.disable()

@@ -39,7 +39,7 @@ class VirtualTimes:
             self.communicate_s, self.sent_B = comm.counters.communicate_s, comm.counters.sent_B()
 
     def set_totals(self, parts: Sequence[tuple[float, VirtualTimes]]) -> None:
-        """Set the times and bytes to those of a run that repeats each part so many times; ``ends`` is kept."""
+        """Set the times and bytes to those of a run of ``parts``, each (repetitions, times); ``ends`` is kept."""
         for name in ("last", "wait_s", "compute_s", "communicate_s", "update_s", "sent_B"):
             total = np.sum([np.multiply(times, getattr(clocks, name)) for times, clocks in parts], axis=0)
             setattr(self, name, total.tolist())

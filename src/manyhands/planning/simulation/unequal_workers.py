@@ -90,7 +90,7 @@ def balance_shares(slowdowns: Sequence[float], cost: ComputeCost, batch: int) ->
 
 
 def measure_matmul_flops(threads: int) -> float:
-    """Measure the operations per second of a float32 matrix product in this process, with so many threads."""
+    """Measure the operations per second of a float32 matrix product in this process, with ``threads`` threads."""
     x = torch.full((MATMUL_ROWS, MATMUL_ROWS), 0.5)
     out = torch.empty_like(x)
     with use_torch_threads(threads):
@@ -98,7 +98,7 @@ def measure_matmul_flops(threads: int) -> float:
 
 
 def measure_device_slowdown(cluster: Cluster, threads: int) -> float:
-    """Return how many times as long as this machine the cluster's device computes, both with so many threads.
+    """Return how many times as long as this machine the cluster's device computes, both with ``threads`` threads.
 
     They are compared by a matrix product, unless this machine has the same processor and enough cores.
     """

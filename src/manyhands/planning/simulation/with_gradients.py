@@ -198,12 +198,7 @@ class _VirtualWorker:
         plan, strategy = self._settings.plan, self._settings.plan.strategy
         plain = self._loss is not None and plan.micro_batches == 1 and plan.precision == "float32"
         plain = plain and not get_engine_kwargs(plan) and self._sampler.proportions is None
-        return (
-            plain
-            and strategy.identical
-            and not strategy.uses_whole_batch
-            and self._settings.plan.workers >= MIN_BATCHED_WORKERS
-        )
+        return plain and strategy.identical and not strategy.uses_whole_batch and plan.workers >= MIN_BATCHED_WORKERS
 
     def _load_global_batch(self, step: int) -> tuple[Any, Any, int]:
         """Load the samples of all workers in a step, in the order of ranks."""

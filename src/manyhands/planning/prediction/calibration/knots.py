@@ -65,9 +65,8 @@ def choose_next_size(
         return None
     seconds = [knots[n][0] for n in sizes]
     misfits = sorted(((compute_misfit(sizes, seconds, i), i) for i in range(1, len(sizes) - 1)), reverse=True)
-    misfits.append(
-        (compute_misfit(sizes, seconds, 0), 0)
-    )  # the first knot last, since its line depends on both next ones
+    # The first knot comes last, since its line depends on both next ones.
+    misfits.append((compute_misfit(sizes, seconds, 0), 0))
     misfitting = [i for knot_misfit, i in misfits if knot_misfit > TOLERANCE + 2 * knots[sizes[i]][1]]
     if (unconfirmed := next((sizes[i] for i in misfitting if sizes[i] not in confirmed), None)) is not None:
         return unconfirmed  # a disturbed knot increases its neighbors' misfits, too

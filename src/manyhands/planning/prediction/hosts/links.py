@@ -56,7 +56,7 @@ class LinkSpeed(NamedTuple):
 
 
 def measure_link(all_reduce: Callable[[int], float], pause: Callable[[float], None] = time.sleep) -> LinkSpeed:
-    """Measure a link with a function that all-reduces so many bytes and returns the seconds, equal on both ranks."""
+    """Measure a link with ``all_reduce(size_B)``, which returns the seconds that it took, equal on both ranks."""
     tiny = [all_reduce(TINY_B) for _ in range(MIN_SAMPLES)]
     while len(tiny) < MAX_TINY_SAMPLES and sum(tiny) < TRANSFER_S:
         tiny.append(all_reduce(TINY_B))

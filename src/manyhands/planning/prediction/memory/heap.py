@@ -52,9 +52,8 @@ class SimulatedHeap:
 
     def allocate(self, block: object, size_B: int) -> None:
         """Allocate ``size_B`` aligned bytes on the simulated heap, under the key ``block``."""
-        chunk_B = (
-            -(-(size_B + _HEADER // 2) // _CHUNK_UNIT) * _CHUNK_UNIT
-        )  # half of the header belongs to the block before
+        # Half of the header belongs to the block before.
+        chunk_B = -(-(size_B + _HEADER // 2) // _CHUNK_UNIT) * _CHUNK_UNIT
         hole, hole_B = self._claim_hole(chunk_B + _ALIGN_PADDING)
         if hole_B >= chunk_B + _ALIGN_PADDING + _MIN_CHUNK:
             self._add_hole(hole + chunk_B + _ALIGN_PADDING, hole_B - chunk_B - _ALIGN_PADDING)

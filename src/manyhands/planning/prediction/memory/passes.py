@@ -27,7 +27,7 @@ def take_largest(data: Dataset, count: int) -> tuple[Any, Any]:
 def trace_whole_pass(
     model: nn.Module, data: Dataset, loss: Any, samples: int, *, recomputes: bool, precision: str = "float32"
 ) -> PassMemory:
-    """Trace the forward and backward pass over so many samples. Every position is assumed to have a label."""
+    """Trace the forward and backward pass over ``samples`` samples. Every position is assumed to have a label."""
     inputs, target = take_largest(data, samples)
     has_chunks = has_token_targets(data) and isinstance(loss, CrossEntropy) and loss.ignore_index is None
     if not (has_chunks or recomputes):

@@ -58,8 +58,7 @@ def estimate_step(
 
     Only rows with exactly these ``threads`` and ``co_runners`` are used. If there are none, or they allow no roofline,
     the specification of ``device`` gives a lower bound for each operator (`prediction.analytic.data_sheet`); without a
-    device,
-    `BadInput` is raised. Approximation: an operator's time does not depend on what runs before and after it.
+    device, `BadInput` is raised. Approximation: an operator's time does not depend on what runs before and after it.
     """
     operator_table = _build_lookup(tuple(table), threads, co_runners)
     step = _list_training_operators(operations, optimizer)

@@ -125,8 +125,8 @@ def measure_profiles(
 def count_co_runners(plan: ResolvedPlan, host_workers: int | None = None) -> int:
     """Return how many of the plan's workers to profile concurrently: all, up to what the cores allow (two at least).
 
-    A pipeline needs all of them, since every stage is different. ``host_workers``: only so many share a host, and
-    they must not take turns on this machine's cores.
+    A pipeline needs all of them, since every stage is different. ``host_workers``: how many share a host; they
+    must not take turns on this machine's cores.
     """
     if plan.mesh["pipeline"] > 1:
         return plan.workers
@@ -182,9 +182,8 @@ def prepare_step_timer(member: WorkerContext, task: Task, plan: ResolvedPlan, da
     )
     mirror.really = None
     if _can_mirror_servers(plan) and any(piece.width for piece in run.replica.pieces):
-        raise AsymmetricRanksError(
-            "rows of a table"
-        )  # the rows depend on the batch; the simulation exchanges whole tables
+        # The rows depend on the batch; the simulation exchanges whole tables.
+        raise AsymmetricRanksError("rows of a table")
     # The loop's own work counts, too. Ranks other than 0 write no log and show no progress.
     loop = TrainingLoop(run, MetricsLog(Path(), rank=1), WorkerContext(mirror, None), reads_late=False)
     step = functools.partial(loop.take, progress=Progress(0, rank=1))

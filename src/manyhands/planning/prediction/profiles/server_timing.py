@@ -65,9 +65,8 @@ class ServerVisitTimer:
             began = time.perf_counter()
             self._visit_round_robin(kind, compute, WARMUP_VISITS)
             del times[count_before:]
-            visit_s = (
-                max_over_ranks(self._comm, time.perf_counter() - began) / WARMUP_VISITS
-            )  # so that all make equally many visits
+            # All take the slowest rank's time, so that they make equally many visits.
+            visit_s = max_over_ranks(self._comm, time.perf_counter() - began) / WARMUP_VISITS
             self._visit_round_robin(kind, compute, min(max(int(seconds / visit_s), MIN_VISITS), MAX_VISITS))
         for piece, saved in zip(self._pieces, parameters, strict=True):
             piece.flat.copy_(saved)

@@ -76,9 +76,8 @@ class ModeledPlanCosts(MemoryFilter):
             needed.setdefault(self._get_setup(plan), {}).setdefault(self._count_pass_samples(plan), plan)
         for setup, shares in needed.items():
             chosen = select_log_spaced(sorted(shares), MAX_MEASURED_SHARES)
-            whole = [
-                plan for plan in shares.values() if not build_cut(plan).is_partitioned
-            ]  # only these may use a faster engine
+            # Only these may use a faster engine.
+            whole = [plan for plan in shares.values() if not build_cut(plan).is_partitioned]
             try:
                 self._profiles[setup] = self._profile_setup(setup, chosen, next(iter(whole or shares.values())))
             except ManyhandsError as e:

@@ -29,7 +29,7 @@ PRIOR_SIGMA, PRIOR_RUNS = 0.1, 2
 ROUND_PRIOR_WEIGHT = 0.3
 #: The minimum error bar after one run and after two, which may both have hit a slow period.
 MIN_ERROR_BY_RUNS = {1: 0.45, 2: 0.15}
-#: A plan with so few runs stays in the race unless it is this far behind. The noise is not normal: a core that is slow
+#: By its number of runs, how far behind a plan must be to leave the race. The noise is not normal: a core that is slow
 #: for a second spoils the runs of that second, and a plan that has left the race never shows that it was unlucky.
 ELIMINATION_GAP_BY_RUNS = {1: 0.7, 2: 0.4, 3: 0.25, 4: 0.15}
 #: A smaller gain is not worth further runs.

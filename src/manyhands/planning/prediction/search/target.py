@@ -24,7 +24,7 @@ from manyhands.training.plan.engines import EAGER
 
 #: Each evaluation is this much further into the run than the one before, which bounds the error of the samples.
 EVALUATION_GROWTH = 1.1
-#: Training a sample takes about as long as evaluating so many. Evaluations take at most as long as the steps between.
+#: The samples that are evaluated in the time of training one. Evaluations take at most as long as the steps between.
 EVALUATED_PER_TRAINED = 3
 #: A task that names no length learns for up to this many epochs.
 MAX_EPOCHS = 100

@@ -28,7 +28,7 @@ from manyhands.training.plan.engines import EAGER
 from manyhands.training.plan.partitioning import build_cut
 from manyhands.training.task import Task
 
-#: The forward pass has at most so many samples. The rows of a table are taken to grow in proportion beyond them.
+#: The maximum samples of the forward pass. The rows of a table are taken to grow in proportion beyond them.
 MAX_PROBED_SAMPLES = 32
 
 

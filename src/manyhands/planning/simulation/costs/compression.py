@@ -72,9 +72,8 @@ def measure_codec_cost(compressor: Compressor) -> tuple[float, float]:
         x = draw_sample(compressor, layout.numel)
         state = Compressor.start(compressor, layout, 0, 2)
         payload = compressor.encode(x.clone(), state)
-        if uses_all_reduce_only(
-            compressor, layout
-        ):  # the transport adds up payloads; encoding includes taking over the sum
+        if uses_all_reduce_only(compressor, layout):
+            # The transport adds up payloads; encoding includes taking over the sum.
             comm = FoldedCommunicator(2, lambda _: 0.0, alike=True)
             encode_s = _measure_median_s(lambda x: compressor.exchange(x, x, comm, state), x)
             decode_s = _measure_median_s(lambda _: compressor.decode(payload, state), x)

@@ -167,9 +167,8 @@ def run_on_one_rank(
         comm.step = step.number
         if spans is not None:
             spans.step = step.number
-        count = (
-            step.total if sized.strategy.uses_whole_batch else -(-step.total // sized.workers)
-        )  # rank 0 has the most
+        # Rank 0 has the largest share.
+        count = step.total if sized.strategy.uses_whole_batch else -(-step.total // sized.workers)
         worker.step(Batch(None, None, count, step.total))
         clocks.ends.append(comm.now)
         steps, samples = steps + 1, samples + step.total
