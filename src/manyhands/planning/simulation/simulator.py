@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -157,6 +157,7 @@ def run_simulation(
         cost = _get_compute_cost(task, plan, model, splits, options, sum(p.numel for p in buffer_specs))
         if cluster.hosts and options.compute_s is None:
             cost = cost.scale_by(measure_device_slowdown(cluster, plan.threads))
+        delays = Delays(options.stragglers, workers, task.seed)
         spans = VirtualTrace() if options.traced else None
         buckets = list_bucket_costs(task, plan, model, splits.train) if cluster.hosts else []
 
@@ -168,22 +169,14 @@ def run_simulation(
 
         if options.sizes:
             sized = build_sized_run(
-                task,
-                plan,
-                cluster,
-                splits,
-                buffer_specs,
-                optimizer,
-                cost,
-                options.stragglers,
-                shares_memory=shares_memory,
+                task, plan, cluster, splits, buffer_specs, optimizer, cost, shares_memory=shares_memory
             )
+            sized = replace(sized, delays=delays)
             if options.exact or options.traced or buckets or not large.is_large(sized):
                 outcome = sized_run.run(sized, prices, spans)
             else:
                 outcome = large.run(sized, cluster)
         else:
-            delays = Delays(options.stragglers, workers, task.seed)
             unequal = describe_unequal_workers(plan, cluster, cost, min(task.batch_size, len(splits.train)))
             valued_run = with_gradients.GradientRun(
                 task, plan, splits, cost, delays, shares_memory, options.evaluate, model, options.watcher, unequal
@@ -251,11 +244,10 @@ def build_sized_run(
     buffer_specs: list[FlatBufferSpec],
     optimizer: torch.optim.Optimizer,
     cost: ComputeCost,
-    stragglers: Sequence[Stragglers] = (),
     *,
     shares_memory: bool,
 ) -> sized_run.SizedRun:
-    """Build the settings of a simulation that tracks only tensor sizes, not values."""
+    """Build the settings of a simulation that tracks only tensor sizes, not values; it has no stragglers."""
     return sized_run.SizedRun(
         plan.strategy,
         plan.workers,
@@ -265,7 +257,7 @@ def build_sized_run(
         task.batch_size,
         task.length,
         cost,
-        Delays(stragglers, plan.workers, task.seed),
+        Delays((), plan.workers, task.seed),
         shares_memory,
         task.clip,
         describe_unequal_workers(plan, cluster, cost, task.batch_size),

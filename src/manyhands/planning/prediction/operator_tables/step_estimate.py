@@ -67,9 +67,8 @@ def estimate_step(
     errors: Counter[str] = Counter()
     products_s = 0.0
     for x, times in Counter(step).items():
-        source, operator_s, error = operator_table.estimate(x) or _estimate_by_data_sheet(
-            x, device, threads, co_runners
-        )
+        estimate = operator_table.estimate(x) or _estimate_by_data_sheet(x, device, threads, co_runners)
+        source, operator_s, error = estimate
         seconds[x.phase] += times * operator_s
         products_s += times * operator_s * (x.phase != "update" and x.name in ("mm", "bmm", "addmm", "baddbmm"))
         by_source[source] += times * operator_s

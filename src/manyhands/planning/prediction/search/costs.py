@@ -69,7 +69,7 @@ class ModeledPlanCosts(MemoryFilter):
         self.measuring_s = 0.0
 
     def begin(self, plans: Sequence[ResolvedPlan]) -> None:
-        """Measure the steps that are needed to estimate the cost of ``plans``; no others may be estimated afterwards."""
+        """Measure the steps that are needed to estimate the cost of ``plans``; only these can then be estimated."""
         start = time.perf_counter()
         needed: dict[ProfilingSetup, dict[int, ResolvedPlan]] = {}
         for plan in plans:

@@ -81,7 +81,7 @@ def count_steps_to_simulate(strategy: Strategy, workers: int, at_least: int, run
 
 
 def lengthen_run(context: PredictionContext, plan: ResolvedPlan, at_least: int) -> PredictionContext:
-    """Return the context with a task of ``at_least`` steps or more, in whole periods: a short run may never exchange."""
+    """Lengthen the context's task to ``at_least`` steps, in whole periods: a short run may never exchange."""
     steps = count_steps_to_simulate(plan.strategy, plan.workers, at_least)
     return context if context.steps >= steps else replace(context, task=replace(context.task, epochs=None, steps=steps))
 
