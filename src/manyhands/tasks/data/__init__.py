@@ -5,8 +5,9 @@
 A path names a user's file (`user_files`). Nothing here imports torch until data is loaded.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from manyhands._internal.lazy_exports import export_lazily
 from manyhands._internal.registry import Registry
 
 if TYPE_CHECKING:
@@ -32,20 +33,12 @@ datasets = Registry(
     },
 )
 
+export_lazily(
+    __name__,
+    [
+        *(f"{__name__}.dataset:{name}" for name in ("Arrays", "Dataset", "Splits")),
+        f"{__name__}.loading:load",
+        f"{__name__}.user_files.reader:encode_rows",
+    ],
+)
 __all__ = ["Arrays", "Dataset", "Splits", "datasets", "encode_rows", "load"]
-
-
-def __getattr__(name: str) -> Any:
-    if name == "load":
-        from manyhands.tasks.data.loading import load
-
-        return load
-    if name == "encode_rows":
-        from manyhands.tasks.data.user_files.reader import encode_rows
-
-        return encode_rows
-    if name in __all__:
-        from manyhands.tasks.data import dataset
-
-        return getattr(dataset, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -14,13 +14,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
+from operator import itemgetter
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
-from manyhands._internal.torch_compat.trees import tree_map
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.tasks.data.dataset import CollatedDataset, count_batch_rows, slice_rows, unpack_batch
 from manyhands.tasks.data.loaders.open_handles import copy_dataset
@@ -119,7 +120,7 @@ class SampleStream:
         for batch in DataLoader(copy_dataset(self.items), None, sampler=_get_sampler(self._loader), collate_fn=join):
             inputs, target = unpack_batch(batch)
             for i in range(count_batch_rows(inputs)):
-                yield tuple(_take_first_row(slice_rows(x, i, i + 1)) for x in (inputs, target))
+                yield tree_map_only(Tensor, itemgetter(i), (inputs, target))
 
     def read_test_set(self) -> CollatedDataset:
         """Read all samples into an indexed data set in memory."""
@@ -148,15 +149,13 @@ class SampleStream:
         loader = self._make_shard_loader(template, part_of, seed)
         if place is not None:
             self.items.load_state_dict(place)
-        apart = SeededScope(seed)
         if loader.num_workers:
             with open_loader(loader) as shards:
                 yield from _skip_samples(passed, shards)
             return
-        with apart:
-            shards = iter(loader)
+        shards = SeededScope(seed).iterate(loader, 1)  # so that the model's random state is unaffected
         try:
-            yield from _skip_samples(passed, _fetch_with_isolated_rng(apart, shards))
+            yield from _skip_samples(passed, shards)
         finally:
             if place is not None:
                 _clear_loaded_state(self.items)
@@ -193,21 +192,6 @@ def _clear_loaded_state(items: Any) -> None:
 def _get_sampler(loader: DataLoader[Any]) -> Any:
     """Return the sampler of a loader whose indexed items are whole batches, else None."""
     return None if isinstance(loader.dataset, IterableDataset) else loader.sampler
-
-
-def _take_first_row(tree: Any) -> Any:
-    """Remove the batch dim from a pytree of tensors by taking the first row of each tensor."""
-    return tree_map(lambda x: x[0] if isinstance(x, Tensor) else x, tree)
-
-
-def _fetch_with_isolated_rng(apart: SeededScope, shards: Iterator[BatchShard]) -> Iterator[BatchShard]:
-    """Yield the batch shards, fetching each inside a `SeededScope` so that the model's random state is unaffected."""
-    while True:
-        with apart:
-            shard = next(shards, None)
-        if shard is None:
-            return
-        yield shard
 
 
 def _skip_samples(passed: int, shards: Iterator[BatchShard]) -> Iterator[BatchShard]:

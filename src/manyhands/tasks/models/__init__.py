@@ -7,8 +7,9 @@ package does not import torch.
 """
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from manyhands._internal.lazy_exports import export_lazily
 from manyhands._internal.registry import Registry
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ metric_functions = Registry(
     },
 )
 
+export_lazily(__name__, [f"{__name__}.factory:build"])
 __all__ = [
     "build",
     "loss_functions",
@@ -68,11 +70,3 @@ def returns_loss(spec: object) -> bool:
     if isinstance(spec, str):
         return any(spec.partition("(")[0].strip() in (name, models[name]) for name in MODELS_RETURNING_LOSS)
     return getattr(spec.func if isinstance(spec, partial) else spec, "returns_loss", False) is True
-
-
-def __getattr__(name: str) -> Any:
-    if name == "build":
-        from manyhands.tasks.models.factory import build
-
-        return build
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

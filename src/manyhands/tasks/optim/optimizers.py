@@ -25,6 +25,7 @@ from manyhands._internal.grammar import parse_call
 from manyhands._internal.torch_compat.compiler import adding_groups_without_compiler
 from manyhands.errors import BadInput, Problem
 from manyhands.tasks.optim import optimizer_classes
+from manyhands.tasks.optim.update_rules import UPDATE_RULES
 
 OptimizerSpec = str | Callable[..., Optimizer]
 
@@ -34,21 +35,7 @@ OptimizerSpec = str | Callable[..., Optimizer]
 #: ``fused`` ones if the bounds are multiples of `FUSED_SLICE_ALIGNMENT`. Left out: Adafactor (row and column means),
 #: Muon (orthogonalizes a matrix), LBFGS (inner products), SparseAdam (sparse gradients). A subclass may do anything, so
 #: its own ``elementwise`` attribute decides.
-ELEMENTWISE: frozenset[type[Optimizer]] = frozenset(
-    {
-        torch.optim.SGD,
-        torch.optim.Adam,
-        torch.optim.AdamW,
-        torch.optim.Adagrad,
-        torch.optim.RMSprop,
-        torch.optim.Adadelta,
-        torch.optim.Adamax,
-        torch.optim.NAdam,
-        torch.optim.RAdam,
-        torch.optim.Rprop,
-        torch.optim.ASGD,
-    }
-)
+ELEMENTWISE = frozenset(UPDATE_RULES)
 
 #: Slices for fused CPU kernels must begin at multiples of this many elements. After the last whole vector a kernel
 #: rounds differently (no fused multiply-add), so other bounds change the last bits. Covers AVX-512 unrolled; tested.

@@ -219,7 +219,7 @@ class UpdateRule:
 
 
 #: The rule of each optimizer with default options. Subclasses have none, since they may override anything.
-_RULES: dict[type[torch.optim.Optimizer], UpdateRule] = {
+UPDATE_RULES: dict[type[torch.optim.Optimizer], UpdateRule] = {
     torch.optim.SGD: UpdateRule(sgd_, ()),
     torch.optim.Adagrad: UpdateRule(adagrad_, ("sum",)),
     torch.optim.Adam: UpdateRule(adam_, ("exp_avg", "exp_avg_sq")),
@@ -269,7 +269,7 @@ def rounds_by_position() -> bool:
 def has_unknown_options(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> bool:
     """Return whether a parameter group of an optimizer with a rule uses an option that a newer torch has added."""
     kind = type(optimizer)
-    names = _list_unknown_options(kind.__init__, _RULES[kind].apply)
+    names = _list_unknown_options(kind.__init__, UPDATE_RULES[kind].apply)
     return bool(names) and not are_defaults(kind.__init__, (), {x: options[x] for x in names if x in options})
 
 
@@ -280,7 +280,7 @@ def _list_unknown_options(constructor: Callable[..., None], rule: UpdateFunction
 
 def _find_rule(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> UpdateRule | None:
     """Return the flat-vector update rule for a parameter group; None if there is none or it would skip step hooks."""
-    rule = _RULES.get(type(optimizer))
+    rule = UPDATE_RULES.get(type(optimizer))
     if rule is None or has_step_hooks(optimizer) or options.get("differentiable"):
         return None
     if isinstance(options.get("lr"), Tensor) or has_unknown_options(optimizer, options):

@@ -61,12 +61,10 @@ def load_table(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Sp
         raise UnreadableFile(f"the target column {name} is among those to ignore.")
     if tokenizer is not None:
         fitted = _fit_texts(table, name, options, known)
+    elif "inputs" in known:
+        fitted = _keep_columns(table, name, options, known)
     else:
-        fitted = (
-            _keep_columns(table, name, options, known)
-            if "inputs" in known
-            else _fit_columns(table, name, options, known)
-        )
+        fitted = _fit_columns(table, name, options, known)
     is_test = fitted.sides.is_test
     values, target, notes = fitted.target.encode(is_test)
     layout: dict[str, Any] = {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Callable
 
 import torch
 from torch import Tensor, UntypedStorage, nn
@@ -76,7 +75,8 @@ def _has_overlap(tensors: list[nn.Parameter]) -> bool:
 
 def move_to_meta(model: nn.Module) -> None:
     """Move the parameters of ``model`` to the meta device, in place."""
-    _replace_parameters(model, lambda p: torch.empty_strided(p.shape, p.stride(), dtype=p.dtype, device="meta"))
+    for p in model.parameters():
+        replace_contents(p, torch.empty_strided(p.shape, p.stride(), dtype=p.dtype, device="meta"))
 
 
 def share_zeros(model: nn.Module, device: str) -> UntypedStorage:
@@ -86,10 +86,6 @@ def share_zeros(model: nn.Module, device: str) -> UntypedStorage:
     """
     size_B = max(p.untyped_storage().nbytes() for p in model.parameters())
     zeros = torch.zeros(size_B, dtype=torch.uint8, device=device).untyped_storage()
-    _replace_parameters(model, lambda p: StridedLayout(p.dtype, tuple(p.shape), p.stride(), 0).view(zeros))
-    return zeros
-
-
-def _replace_parameters(model: nn.Module, make: Callable[[Tensor], Tensor]) -> None:
     for p in model.parameters():
-        replace_contents(p, make(p))
+        replace_contents(p, StridedLayout(p.dtype, tuple(p.shape), p.stride(), 0).view(zeros))
+    return zeros

@@ -376,12 +376,8 @@ def _finish_recording(model: nn.Module, recorder: _Recorder, is_new: Callable[[D
     parameters = [p for p in model.parameters() if isinstance(p, DeferredTensor)]
     storages = {p.deferred_storage for p in parameters}
     _materialize(lambda storage: is_new(storage) and storage not in storages)
-    views = [x for x in (*model.buffers(), *_iter_attributes(model)) if isinstance(x, DeferredTensor)]
+    attributes = tree_leaves([vars(module) for module in model.modules()])
+    views = [x for x in (*model.buffers(), *attributes) if isinstance(x, DeferredTensor)]
     if len(storages) < len(parameters) or not all(isinstance(x, nn.Parameter) for x in views):
         return "a parameter shares its memory with another tensor"
     return ""
-
-
-def _iter_attributes(model: nn.Module) -> Iterator[Any]:
-    for module in model.modules():
-        yield from tree_leaves(vars(module))
