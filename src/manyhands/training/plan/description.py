@@ -28,13 +28,6 @@ def parse_strategy(value: str | Strategy) -> Strategy:
     return build_from_spec("strategy", value, registry, Strategy, "synchronous")  # type: ignore[type-abstract]
 
 
-def _parse_mesh_option(text: str) -> Mesh:
-    try:
-        return parse_mesh(text)
-    except ValueError:
-        raise BadInput(f"mesh {text!r}: the form is axis=extent,axis=extent, e.g. data=2.") from None
-
-
 @dataclass(frozen=True)
 class Plan:
     """How training is parallelized: the strategy, the number and mesh of workers, the transport and related options.
@@ -140,7 +133,10 @@ class Plan:
         if isinstance(self.shares, list | tuple):
             object.__setattr__(self, "shares", ",".join(map(str, self.shares)))
         if isinstance(self.mesh, str):
-            object.__setattr__(self, "mesh", _parse_mesh_option(self.mesh))
+            try:
+                object.__setattr__(self, "mesh", parse_mesh(self.mesh))
+            except ValueError:
+                raise BadInput(f"mesh {self.mesh!r}: the form is axis=extent,axis=extent, e.g. data=2.") from None
         elif self.mesh is not None and not isinstance(self.mesh, Mesh):
             raise BadInput(
                 f"mesh {self.mesh!r} is a {type(self.mesh).__name__}; it must be text such as 'data=2' or a Mesh, "

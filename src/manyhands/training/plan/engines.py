@@ -10,8 +10,7 @@ from dataclasses import replace
 
 from manyhands._internal.registry import import_object
 from manyhands.communication.topology import Mesh
-from manyhands.engine import engines
-from manyhands.errors import BadInput, Problem, UnknownName
+from manyhands.errors import BadInput
 from manyhands.training.plan.context import PlanEnvironment, ProblemList
 from manyhands.training.plan.description import Plan
 from manyhands.training.plan.partitioning import build_cut
@@ -71,21 +70,13 @@ def find_engine_problems(engine: str, plan: Plan, mesh: Mesh, device: str) -> Pr
     return problems
 
 
-def find_engine_name_error(engine: object) -> UnknownName | Problem | None:
-    """Return an error unless the name is ``auto``, a registered engine or a user's
-    ``my_pkg.module:Name`` engine class.
-    """
-    if engine in (AUTO, *engines):
-        return None
-    if not isinstance(engine, str) or ":" not in engine:
-        also = "Name your own as my_pkg.module:Name."
-        return UnknownName("engine", str(engine), (*engines, AUTO), also=also)
+def find_engine_class_error(name: str) -> str | None:
+    """Return why a user's ``my_pkg.module:Name`` is no engine class, or None if it is one."""
     from manyhands.engine.engine import Engine
 
     try:
-        cls = import_object(engine, kind="engine")
+        cls = import_object(name, kind="engine")
     except BadInput as e:
-        return Problem(f"engine={engine!r}", str(e), "E.g. engine=auto.")
-    if isinstance(cls, type) and issubclass(cls, Engine):
-        return None
-    return Problem(f"engine={engine!r}", "an engine is a subclass of manyhands.extend.Engine.", "E.g. engine=auto.")
+        return str(e)
+    is_engine = isinstance(cls, type) and issubclass(cls, Engine)
+    return None if is_engine else "an engine is a subclass of manyhands.extend.Engine."

@@ -11,11 +11,11 @@ from manyhands._internal.factories import call_factory
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.registry import import_object
 from manyhands.communication.topology import Mesh
-from manyhands.errors import Problem
 from manyhands.parallel.interfaces import PlanContext, Strategy
 from manyhands.parallel.partitions import SHARDED, partitions
 from manyhands.parallel.partitions.cut import Cut, CutOptions
 from manyhands.parallel.partitions.tensor import parse_scheme, schemes
+from manyhands.training.plan.context import ProblemList
 from manyhands.training.plan.description import Plan, parse_strategy
 
 
@@ -56,7 +56,7 @@ def check_cuts(
     mesh: Mesh,
     setting: PlanContext,
     strategy: Strategy,
-    problems: list[Problem],
+    problems: ProblemList,
     *,
     recomputes_layers: bool = False,
 ) -> None:
@@ -72,11 +72,11 @@ def check_cuts(
     ):
         if value and axis != "data" and mesh[axis] == 1:
             fix = f"Add this axis, e.g. mesh={axis}=2 (--mesh {axis}=2), or leave {name} out."
-            problems.append(Problem(f"{name}={value!r} on {mesh}", rule, fix))
+            problems.add(f"{name}={value!r} on {mesh}", rule, fix)
     problems.extend(cut.find_problems(setting))
 
 
-def apply_shard_option(plan: Plan, problems: list[Problem]) -> Strategy:
+def apply_shard_option(plan: Plan, problems: ProblemList) -> Strategy:
     """Return the strategy with optimizer state sharded as ``plan.shard`` requests; append errors to ``problems``."""
     strategy = plan.strategy
     assert isinstance(strategy, Strategy)
@@ -84,26 +84,22 @@ def apply_shard_option(plan: Plan, problems: list[Problem]) -> Strategy:
         return strategy
     if not is_int_at_least(plan.shard, 0) or plan.shard > 3:
         rule = "0 divides nothing among workers, 1 optimizer state, 2 also gradients, 3 also parameters."
-        problems.append(Problem(f"shard={plan.shard!r}", rule, "Use shard=1, 2 or 3."))
+        problems.add(f"shard={plan.shard!r}", rule, "Use shard=1, 2 or 3.")
         return strategy
     changed = strategy.with_sharded_state(plan.shard > 0)
     if changed is not None:
         if strategy == strategy.with_sharded_state(plan.shard == 0):
-            problems.append(
-                Problem(f"shard={plan.shard} with {strategy}", "they contradict each other.", "Give only one of them.")
-            )
+            problems.add(f"shard={plan.shard} with {strategy}", "they contradict each other.", "Give only one of them.")
         return changed
     if strategy.parameters == "common":
         rule = f"every worker of {strategy.name} updates a slice, so optimizer state is always divided."
-        problems.append(Problem(f"shard={plan.shard} with {strategy}", rule, "Leave shard out."))
+        problems.add(f"shard={plan.shard} with {strategy}", rule, "Leave shard out.")
     elif plan.shard:
-        problems.append(
-            Problem(
-                f"shard={plan.shard} with {strategy}",
-                "only the synchronous strategy can divide optimizer state."
-                if plan.shard == 1
-                else "workers that divide gradients or parameters have to exchange them in every step.",
-                "Use strategy=synchronous.",
-            )
+        problems.add(
+            f"shard={plan.shard} with {strategy}",
+            "only the synchronous strategy can divide optimizer state."
+            if plan.shard == 1
+            else "workers that divide gradients or parameters have to exchange them in every step.",
+            "Use strategy=synchronous.",
         )
     return strategy

@@ -45,9 +45,7 @@ def parse_proportions(shares: object) -> tuple[float, ...]:
     return numbers if min(numbers) > 0 and math.isfinite(sum(numbers)) else ()
 
 
-def check_shares(
-    plan: Plan, mesh: Mesh, strategy: Strategy, device: str, facts: PlanEnvironment, problems: ProblemList
-) -> None:
+def check_shares(plan: Plan, mesh: Mesh, strategy: Strategy, device: str, problems: ProblemList) -> None:
     """Append to ``problems`` the first reason why batches cannot be divided in the plan's proportions (``shares``)."""
     if plan.shares in (EQUAL_SHARES, HOST_SHARES):
         return
@@ -82,7 +80,8 @@ def check_shares(
 def check_equal_shares(plan: Plan | None) -> None:
     """Raise `InvalidPlan` if a plan divides batches unequally among workers, which cost predictions do not support."""
     if plan is not None and plan.shares not in (EQUAL_SHARES, HOST_SHARES):
-        raise InvalidPlan([_make_unequal_shares_problem(plan)])
+        rule = "simulations and predictions divide every batch equally."
+        raise InvalidPlan([Problem(f"shares={plan.shares}", rule, "Use shares=equal, or measure it with train.")])
 
 
 def check_stream_shares(plan: Plan) -> None:
@@ -91,11 +90,3 @@ def check_stream_shares(plan: Plan) -> None:
         rule = "a stream's reader receives its share once, before it starts."
         fix = "Give proportions, e.g. shares=2,1, or use a data set with numbered samples."
         raise InvalidPlan([Problem("shares=auto with a stream", rule, fix)])
-
-
-def _make_unequal_shares_problem(plan: Plan) -> Problem:
-    return Problem(
-        f"shares={plan.shares}",
-        "simulations and predictions divide every batch equally.",
-        "Use shares=equal, or measure it with train.",
-    )

@@ -11,7 +11,8 @@ from manyhands._internal.grammar import parse_call
 from manyhands._internal.number_checks import format_integer, is_int_at_least, is_positive
 from manyhands.communication import get_transport, transports
 from manyhands.communication.topology import Mesh
-from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
+from manyhands.engine import engines
+from manyhands.errors import BadInput, InvalidPlan, UnknownName
 from manyhands.parallel.interfaces import PlanContext, Strategy
 from manyhands.parallel.partitions.pipeline.options import DEFAULT_MICRO_BATCHES_PER_RANK, choose_host_schedule
 from manyhands.parallel.strategies import strategies
@@ -27,7 +28,7 @@ from manyhands.training.plan.context import (
     ProblemList,
 )
 from manyhands.training.plan.description import Plan, ResolvedPlan, parse_strategy
-from manyhands.training.plan.engines import AUTO, choose_plan_engine, find_engine_name_error
+from manyhands.training.plan.engines import AUTO, choose_plan_engine, find_engine_class_error
 from manyhands.training.plan.partitioning import apply_shard_option, build_cut, check_cuts
 from manyhands.training.plan.placement import choose_device, choose_mesh, choose_transport, choose_worker_count
 from manyhands.training.plan.shares import check_shares, choose_shares, parse_proportions
@@ -74,14 +75,8 @@ def resolve(plan: Plan, facts: PlanEnvironment) -> PlanResolution:
     strategy = _apply_compressor(plan, apply_shard_option(plan, problems), device, problems)
     problems.extend(strategy.problems(setting))
     check_cuts(plan, mesh, setting, strategy, problems, recomputes_layers=facts.recomputes_layers)
-    check_shares(plan, mesh, strategy, device, facts, problems)
-    if plan.precision == "flexpoint":
-        _check_flexpoint(plan, mesh, strategy, problems)
-    if plan.precision in ("float16", "tf32") and device != "cuda":
-        fix = "Use device=cuda, or one of float32, bfloat16."
-        problems.add(f"precision={plan.precision!r} on {device}", "this precision is for GPUs.", fix)
-    elif plan.precision == "float16":
-        _check_float16(plan, mesh, strategy.resolve(setting), problems)
+    check_shares(plan, mesh, strategy, device, problems)
+    _check_precision(plan, mesh, strategy, setting, device, problems)
     engine = choose_plan_engine(plan, mesh, device, facts, problems)
     batch_norm = "" if problems else choose_batch_norm(plan, mesh, strategy, facts, problems)
     if len(problems) == len(unknown) == 1:
@@ -196,27 +191,28 @@ def _apply_compressor(plan: Plan, strategy: Strategy, device: str, problems: Pro
         return strategy
 
 
-def _is_partitioned(plan: Plan, mesh: Mesh) -> bool:
+def _check_precision(
+    plan: Plan, mesh: Mesh, strategy: Strategy, setting: PlanContext, device: str, problems: ProblemList
+) -> None:
     named = plan.tensor is not None or plan.pipeline is not None or is_int_at_least(plan.shard, 2)
-    return named or any(mesh[axis] > 1 for axis in mesh if axis != "data")
-
-
-def _check_float16(plan: Plan, mesh: Mesh, strategy: Strategy, problems: ProblemList) -> None:
-    if _is_partitioned(plan, mesh) or not can_guard(strategy, mesh["data"]):
-        problems.add(
-            f"precision='float16' with strategy={strategy} on {mesh}",
-            "all workers have to use the same loss scale, so each needs the whole mean gradient in every step.",
-            "Use strategy=synchronous with shard=0 and a mesh with only a data axis, or precision=bfloat16.",
-        )
-
-
-def _check_flexpoint(plan: Plan, mesh: Mesh, strategy: Strategy, problems: ProblemList) -> None:
-    if _is_partitioned(plan, mesh) or not strategy.identical:
+    is_partitioned = named or any(mesh[axis] > 1 for axis in mesh if axis != "data")
+    if plan.precision == "flexpoint" and (is_partitioned or not strategy.identical):
         problems.add(
             f"precision='flexpoint' with strategy={strategy.name} on {mesh}",
             "between two steps, every worker rounds whole weight tensors, and all workers have to round identically.",
             "Use strategy=synchronous and a mesh with only a data axis, or precision=float32.",
         )
+    elif plan.precision in ("float16", "tf32") and device != "cuda":
+        fix = "Use device=cuda, or one of float32, bfloat16."
+        problems.add(f"precision={plan.precision!r} on {device}", "this precision is for GPUs.", fix)
+    elif plan.precision == "float16":
+        resolved = strategy.resolve(setting)
+        if is_partitioned or not can_guard(resolved, mesh["data"]):
+            problems.add(
+                f"precision='float16' with strategy={resolved} on {mesh}",
+                "all workers have to use the same loss scale, so each needs the whole mean gradient in every step.",
+                "Use strategy=synchronous with shard=0 and a mesh with only a data axis, or precision=bfloat16.",
+            )
 
 
 def _check_names(plan: Plan, problems: ProblemList) -> list[UnknownName]:
@@ -224,6 +220,7 @@ def _check_names(plan: Plan, problems: ProblemList) -> list[UnknownName]:
     for kind, name, choices in (
         ("device", plan.device, DEVICES),
         ("transport", plan.transport, (*transports, "auto")),
+        ("engine", plan.engine, (*engines, AUTO)),
     ):
         if name in choices:
             continue
@@ -232,15 +229,13 @@ def _check_names(plan: Plan, problems: ProblemList) -> list[UnknownName]:
                 get_transport(name)
             except BadInput as e:
                 problems.add(f"transport={name}", str(e), "E.g. transport=auto.")
-            continue
-        unknown.append(UnknownName(kind, str(name), choices))
-        problems.add(f"{kind}={name!r}", str(unknown[-1]), f"E.g. {kind}=auto.")
-    engine_problem = find_engine_name_error(plan.engine)
-    if isinstance(engine_problem, UnknownName):
-        unknown.append(engine_problem)
-        engine_problem = Problem(f"engine={plan.engine!r}", str(engine_problem), "E.g. engine=auto.")
-    if engine_problem is not None:
-        problems.append(engine_problem)
+        elif kind == "engine" and isinstance(name, str) and ":" in name:
+            if (error := find_engine_class_error(name)) is not None:
+                problems.add(f"engine={name!r}", error, "E.g. engine=auto.")
+        else:
+            also = "Name your own as my_pkg.module:Name." if kind == "engine" else ""
+            unknown.append(UnknownName(kind, str(name), choices, also=also))
+            problems.add(f"{kind}={name!r}", str(unknown[-1]), f"E.g. {kind}=auto.")
     return unknown
 
 
