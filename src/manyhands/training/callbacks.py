@@ -12,11 +12,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
+from manyhands.training.json_collectives import broadcast_numbers
 
 #: The methods that a callback may have; each is called with a `Moment`.
 CALLBACK_METHODS = ("on_step", "on_evaluate", "on_checkpoint")
@@ -107,10 +106,7 @@ class CallbackRunner:
         """
         if not self._has_methods or not (together or self.needs_sync_at(step)):
             return False
-        stop_flag = torch.tensor([float(self._run_is_over)])
-        with comm.count_as("control"):
-            comm.broadcast(stop_flag).wait()
-        return bool(stop_flag.item())
+        return any(broadcast_numbers(comm, [float(self._run_is_over)]))
 
 
 def get_evaluation_metrics(record: Mapping[str, Any]) -> dict[str, float | None]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -55,6 +55,14 @@ def broadcast_value(comm: Communicator, value: Any, *, first: int = 0) -> Any:
         words = _pack_words(data) if sends else torch.zeros(-(-n // _WORD_B), dtype=torch.int64)
         comm.broadcast(words, first).wait()
     return value if sends else decode(words.numpy().tobytes()[:n])
+
+
+def broadcast_numbers(comm: Communicator, numbers: Sequence[float]) -> list[Any]:
+    """Return rank 0's ``numbers`` on every rank, in one message. All pass the same types. Counted as ``control``."""
+    values = torch.tensor(numbers)
+    with comm.count_as("control"):
+        comm.broadcast(values).wait()
+    return values.tolist()
 
 
 def all_gather_values(comm: Communicator, value: Any) -> list[Any]:

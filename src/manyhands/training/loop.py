@@ -23,8 +23,9 @@ from manyhands.parallel.strategies.common.running_state import create_running_st
 from manyhands.training import handover
 from manyhands.training.callbacks import compute_stop_check_interval
 from manyhands.training.checkpoints.interval import CheckpointTimer
-from manyhands.training.checkpoints.save_and_resume import find_newest_checkpoint, find_newest_finite_checkpoint, save
+from manyhands.training.checkpoints.save_and_resume import find_newest_checkpoint, save
 from manyhands.training.gpu.deferred_losses import create_backlog
+from manyhands.training.json_collectives import broadcast_numbers
 from manyhands.training.logging.progress import Progress
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.logging.status import StatusReporter, start_status_reports
@@ -311,7 +312,7 @@ class TrainingLoop:
 
     def _save(self) -> None:
         with self._cost.exclude(self._run), self._trace("checkpoint"), self._count_pause("checkpoint"):
-            save(self._run, self._run.progress.cursor, self._metrics)
+            save(self._run, self._metrics)
         self._saved_step = self._run.progress.cursor.step
         self._checkpoint_timer.restart(self._saved_step)
 
@@ -412,7 +413,7 @@ class TrainingLoop:
         spoilt = _has_nonfinite_parameters(run)
         if not spoilt and self._saved_step != run.progress.cursor.step:
             self._save()  # ends with a barrier, so the newest is the same for every rank
-        kept = find_newest_finite_checkpoint(run) if spoilt else find_newest_checkpoint(run)
+        kept = find_newest_checkpoint(run, must_be_finite=spoilt)
         step = run.progress.cursor.step if e.rank is None else e.step
         steadier = run.plan.strategy.divergence_hint
         return NonFiniteLoss(
@@ -430,10 +431,7 @@ def advance_schedule(schedule: Any) -> None:
 def _is_out_of_time(run: RunState) -> bool:
     """Return whether time is up by rank 0's clock, so that all ranks end at the same step. Collective."""
     assert run.task.seconds is not None
-    over = torch.tensor([float(run.timing.trained_s >= run.task.seconds)])
-    with run.comm.count_as("control"):
-        run.comm.broadcast(over).wait()
-    return bool(over.item())
+    return any(broadcast_numbers(run.comm, [float(run.timing.trained_s >= run.task.seconds)]))
 
 
 def _has_nonfinite_parameters(run: RunState) -> bool:

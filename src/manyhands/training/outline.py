@@ -104,27 +104,28 @@ def build_outline(
 def _outline_worker(plan: ResolvedPlan, mesh: Mesh, held: RankOutline, whole: nn.Module, slots: int) -> WorkerOutline:
     """Return the memory and traffic of one worker."""
     where = {axis: at for axis, at in mesh.coordinates(held.rank).items() if mesh[axis] > 1}
-    blocks, stages, nodes = held.division.blocks, held.division.stages, held.division.nodes
-    holds = {name: blocks.get(name) for name, _ in held.model.named_parameters()}
-    part = WorkerOutline(
-        held.rank,
-        where,
-        stages,
-        *_compute_memory_and_payload(plan, mesh, held.model, holds, slots),
-        held.sent_B,
-        nodes,
-        holds,
+    holds = {name: held.division.blocks.get(name) for name, _ in held.model.named_parameters()}
+    optimizer_B, sent_B = _compute_state_and_payload(plan, mesh, held.model, holds, slots)
+    kept = list((whole if held.keeps_parameters else held.model).parameters())
+    return WorkerOutline(
+        rank=held.rank,
+        where=where,
+        stages=held.division.stages,
+        parameters=sum(p.numel() for p in kept),
+        parameters_B=sum(p.nbytes for p in kept),
+        gradients_B=sum(p.nbytes for p in held.model.parameters() if p.requires_grad),
+        optimizer_B=optimizer_B,
+        sent_B=sent_B,
+        cut_B=held.sent_B,
+        nodes=held.division.nodes,
+        holds=dict.fromkeys(holds) if held.keeps_parameters else holds,
     )
-    if not held.keeps_parameters:
-        return part
-    elements, size_B = sum(p.numel() for p in whole.parameters()), sum(p.nbytes for p in whole.parameters())
-    return dataclasses.replace(part, parameters=elements, parameters_B=size_B, holds=dict.fromkeys(holds))
 
 
-def _compute_memory_and_payload(
+def _compute_state_and_payload(
     plan: ResolvedPlan, mesh: Mesh, model: nn.Module, holds: dict[str, Block | None], slots: int
-) -> tuple[int, int, int, int, float]:
-    """Return the parameter count; the bytes of parameters, gradients and optimizer state; the bytes sent per step."""
+) -> tuple[int, float]:
+    """Return the bytes of a worker's optimizer state, and the bytes that it sends per step."""
     strategy = plan.strategy
     # Shapes, by the axes along which other workers hold the same, and by bytes per element.
     shape_groups: dict[tuple[frozenset[str], int], list[tuple[int, ...]]] = {}
@@ -142,9 +143,7 @@ def _compute_memory_and_payload(
         sent += strategy.traffic_for_shapes(
             shapes, holders if strategy.lockstep else mesh["data"], itemsize
         ).sent_B_per_step
-    held_B = sum(p.nbytes for p in model.parameters())
-    trained_B = sum(p.nbytes for p in model.parameters() if p.requires_grad)
-    return sum(p.numel() for p in model.parameters()), held_B, trained_B, math.ceil(state), sent
+    return math.ceil(state), sent
 
 
 def count_optimizer_slots(task: Task, model: nn.Module) -> int:

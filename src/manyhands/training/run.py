@@ -14,6 +14,7 @@ from manyhands.launch import environment
 from manyhands.launch.transfer.messages import message_type
 from manyhands.parallel.interfaces import Worker
 from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.common.buffers import synchronize_buffers
 from manyhands.tasks.data import Splits
 from manyhands.tasks.models.loss_terms import LossTerms
 from manyhands.training.attribute_changes import AttributeTracker
@@ -202,6 +203,10 @@ class RunState:
         """Return the weight that the loss of the step just taken has in `running_loss`."""
         return len(share.indices) if self.progress.running_loss.sums else self.replica.count
 
+    def synchronize_buffers(self) -> list[torch.Tensor]:
+        """Return the model's buffers, combined over the replicas as the plan asks. Collective."""
+        return synchronize_buffers(self.replica.places, get_replica_group(self.comm), self.plan.buffers)  # type: ignore[arg-type]
+
     def notify_evaluation(self, record: Mapping[str, Any]) -> None:
         """Pass the results of an evaluation to the callbacks."""
         if self.callbacks:
@@ -241,18 +246,17 @@ class RunState:
     @property
     def best(self) -> BestEvaluation | None:
         """The best evaluation so far."""
-        return (
-            None
-            if self.options.judge is None
-            else find_best_evaluation(self.progress.history, self.options.judge, self.setup.metrics)
-        )
+        return self._find_best(self.progress.history)
 
     @property
     def best_due(self) -> BestEvaluation | None:
         """The best scheduled evaluation. One made only because the run ended is ignored, since a resume drops it."""
-        if not self.progress.cut_short or self.options.judge is None:
-            return self.best
-        return find_best_evaluation(self.progress.history[:-1], self.options.judge, self.setup.metrics)
+        history = self.progress.history
+        return self._find_best(history[:-1] if self.progress.cut_short else history)
+
+    def _find_best(self, history: list[dict[str, Any]]) -> BestEvaluation | None:
+        judge = self.options.judge
+        return None if judge is None else find_best_evaluation(history, judge, self.setup.metrics)
 
     @property
     def out_of_patience(self) -> bool:

@@ -13,12 +13,9 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import process_memory
-from manyhands.communication.communicator import Communicator
 from manyhands.parallel.interfaces import Measurement, Spread
 from manyhands.parallel.partitions.pipeline.scheduling import gpipe, schedule
 from manyhands.parallel.replica.data_replica import DataReplica
-from manyhands.parallel.strategies.common import buffers as buffer_policy
-from manyhands.tasks.data import Dataset
 from manyhands.tasks.models.loss_terms import LossTerms, merge_term_sums
 from manyhands.training import handover
 from manyhands.training.checkpoints.final_weights import write_final_weights
@@ -67,12 +64,10 @@ def record_evaluation(run: RunState, epoch: int, metrics: MetricsLog, *, cut_sho
     test_metrics: dict[str, float | None] = dict.fromkeys(run.setup.metrics)
     if run.splits.test is not None and run.options.evaluate not in ("end", "never"):
         parameters = run.worker.consensus()
-        group = get_replica_group(comm)
-        synced_buffers = buffer_policy.synchronize_buffers(run.replica.places, group, run.plan.buffers)  # type: ignore[arg-type]
+        synced_buffers = run.synchronize_buffers()
         with run.replica.use_parameters(parameters, synced_buffers):
-            model = run.replica.inference_model
-            accuracy, test_loss, test_metrics = _evaluate_test_set(run, model, run.splits.test, group)
-        test_metrics |= _evaluate_ema(run, synced_buffers, group)
+            accuracy, test_loss, test_metrics = _evaluate_test_set(run)
+        test_metrics |= _evaluate_ema(run, synced_buffers)
         if run.options.judge is not None:  # rank 0's exact values, so that all ranks end at the same step
             accuracy, test_loss, test_metrics = broadcast_value(comm, [accuracy, test_loss, test_metrics])
         target = run.task.target_accuracy
@@ -109,12 +104,12 @@ def _log_test_metrics(record: dict[str, Any], metrics: MetricsLog) -> None:
         metrics.metrics(record["step"], {"epoch": record["epoch"], **test_values, **standard})
 
 
-def _evaluate_ema(run: RunState, buffers: Sequence[torch.Tensor], group: Communicator) -> dict[str, float | None]:
+def _evaluate_ema(run: RunState, buffers: Sequence[torch.Tensor]) -> dict[str, float | None]:
     """Return the test metrics of the averaged weights, if any, such as ``accuracy_ema``. Collective."""
-    if run.setup.average is None or run.setup.loss is None or run.splits.test is None:
+    if run.setup.average is None or run.setup.loss is None:
         return {}
     with run.setup.average.use_averaged_weights(run.comm, buffers):
-        accuracy, loss, test_metrics = _evaluate_test_set(run, run.replica.inference_model, run.splits.test, group)
+        accuracy, loss, test_metrics = _evaluate_test_set(run)
     return {
         f"{name}{EMA_SUFFIX}": value for name, value in {**test_metrics, "accuracy": accuracy, "loss": loss}.items()
     }
@@ -128,24 +123,19 @@ def _compute_term_means(run: RunState) -> dict[str, float]:
     return means
 
 
-def _evaluate_test_set(
-    run: RunState, model: torch.nn.Module, test: Dataset, group: Communicator
-) -> tuple[float | None, float | None, dict[str, float | None]]:
+def _evaluate_test_set(run: RunState) -> tuple[float | None, float | None, dict[str, float | None]]:
     """Evaluate the model on the test set; return the accuracy, the loss and the requested metrics."""
-    accumulator, device = (
-        MetricAccumulator(run.setup.metrics) if run.setup.metrics else None,
-        get_device(run.plan, run.comm),
-    )
-    chunk = choose_chunk_size(
-        run.sampler.largest, run.plan.micro_batches if run.plan.mesh["pipeline"] == 1 else 1, test
-    )
+    test = run.splits.test
+    assert test is not None
+    accumulator = MetricAccumulator(run.setup.metrics) if run.setup.metrics else None
+    micro_batches = run.plan.micro_batches if run.plan.mesh["pipeline"] == 1 else 1
     accuracy, loss = evaluate(
-        model,
+        run.replica.inference_model,
         run.setup.loss,
         test,
-        group,
-        device=device,
-        chunk=chunk,
+        get_replica_group(run.comm),
+        device=get_device(run.plan, run.comm),
+        chunk=choose_chunk_size(run.sampler.largest, micro_batches, test),
         figures=accumulator,
         labeled_logits=run.replica.labeled_logits,
     )
@@ -159,15 +149,14 @@ def finish_run(
     comm = run.comm
     run.replica.rest()
     run.worker.finish()
-    synced_buffers = buffer_policy.synchronize_buffers(run.replica.places, get_replica_group(comm), run.plan.buffers)  # type: ignore[arg-type]
+    synced_buffers = run.synchronize_buffers()
     if run.plan.buffers != "local":
         run.replica.set_buffers(synced_buffers)
     accuracy = run.progress.history[-1]["test_accuracy"] if run.progress.history else None
     test_metrics = run.progress.history[-1].get("metrics", {}) if run.progress.history else {}
     if run.options.evaluate == "end" and run.splits.test is not None:
-        model, test = run.replica.inference_model, run.splits.test
-        accuracy, loss, test_metrics = _evaluate_test_set(run, model, test, get_replica_group(comm))
-        test_metrics |= _evaluate_ema(run, run.replica.buffers, get_replica_group(comm))
+        accuracy, loss, test_metrics = _evaluate_test_set(run)
+        test_metrics |= _evaluate_ema(run, run.replica.buffers)
         last = run.progress.history[-1]
         last |= {"test_accuracy": accuracy, "test_loss": loss} | ({"metrics": test_metrics} if test_metrics else {})
         if test_metrics:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -67,47 +67,34 @@ def _is_same_name(saved: Any, now: Any) -> bool:
 
 def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cursor, *, source: Path) -> None:
     """Raise `BadInput` unless the current settings allow an exact resume of the run that wrote the checkpoint."""
-    alternative = f"or start a new run from its parameters, {source / 'model.safetensors'}, in another folder (--out)."
 
-    def reject(name: str, key: str, why: str, advice: str) -> None:
+    def reject(key: str, why: str, *, name: str = "", fix: str = "Resume with the old one") -> NoReturn:
         raise BadInput(
-            f"The checkpoint {source} was made with {name} {saved[key]}, this run asks for {now[key]}: {why} {advice}"
+            f"The checkpoint {source} was made with {name or key} {saved[key]}, this run asks for {now[key]}: {why} "
+            f"{fix}, or start a new run from its parameters, {source / 'model.safetensors'}, in another folder (--out)."
         )
 
     if saved["n"] != now["n"]:
-        reject(
-            "a data set of size", "n", "it is another data set.", f"Resume with the data set of that run, {alternative}"
-        )
-    successor = saved["optimizer"].replace(
-        "torch.optim.Muon", "manyhands.tasks.optim.muon.Muon"
-    )  # it has the same state
+        reject("n", "it is another data set.", name="a data set of size", fix="Resume with the data set of that run")
+    # Our Muon has the same state as torch's.
+    successor = saved["optimizer"].replace("torch.optim.Muon", "manyhands.tasks.optim.muon.Muon")
     if not _is_same_name(saved["optimizer"], now["optimizer"]) and successor != now["optimizer"]:
-        reject(
-            "optimizer",
-            "optimizer",
-            "one optimizer cannot use the state of another.",
-            f"Resume with the old one, {alternative}",
-        )
+        reject("optimizer", "one optimizer cannot use the state of another.")
     if not _is_same_name(saved["schedule"], now["schedule"]):
-        reject(
-            "schedule",
-            "schedule",
-            "a schedule cannot be replaced in the middle of a run.",
-            f"Resume with the old one, {alternative}",
-        )
+        reject("schedule", "a schedule cannot be replaced in the middle of a run.")
     if saved["length"] != now["length"]:
         reject(
-            f"schedule {saved['schedule']} of length",
             "length",
             "with another length, its learning rates would have been different from the first step on.",
-            f"Resume with the old length, {alternative}",
+            name=f"schedule {saved['schedule']} of length",
+            fix="Resume with the old length",
         )
     if saved["rates"] != now["rates"]:
         reject(
-            f"schedule {saved['schedule']} from learning rate",
             "rates",
             "a schedule continues from the learning rate it began with.",
-            f"Leave the learning rate (--lr) as it was, {alternative}",
+            name=f"schedule {saved['schedule']} from learning rate",
+            fix="Leave the learning rate (--lr) as it was",
         )
     if cursor.position == 0:
         return
@@ -117,7 +104,7 @@ def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cur
     ):
         # A function that gives data is named without its module, unless the task gave it as text.
         if str(saved[key]).rpartition(":")[2] != str(now[key]).rpartition(":")[2]:
-            reject(key, key, why, f"Resume with the old one, {alternative}")
+            reject(key, why)
 
 
 #: A tensor, or the shape and dtype of one.

@@ -12,9 +12,8 @@ import re
 import time
 from collections.abc import Callable
 
-import torch
-
 from manyhands.communication.communicator import Communicator
+from manyhands.training.json_collectives import broadcast_numbers
 
 _UNITS_S = {"s": 1, "m": 60, "min": 60, "h": 3600}
 #: With less than this part of the interval left, the next look is at the due time and not halfway.
@@ -58,8 +57,7 @@ class CheckpointTimer:
         left_s = self._interval_s - (0 if is_due else elapsed_s)
         wait_s = left_s if left_s <= self._interval_s * _LAST_FRACTION else left_s / 2
         steps = wait_s * (step - self._began_step) / elapsed_s if elapsed_s > 0 else math.inf
-        decision = torch.tensor([is_due, max(math.ceil(min(steps, _MAX_GROWTH * (step - self._first_step))), 1)])
-        with comm.count_as("control"):
-            comm.broadcast(decision).wait()
-        self.next_look = step + int(decision[1])
-        return bool(decision[0])
+        own_steps = max(math.ceil(min(steps, _MAX_GROWTH * (step - self._first_step))), 1)
+        is_due, steps_to_look = broadcast_numbers(comm, [is_due, own_steps])
+        self.next_look = step + steps_to_look
+        return bool(is_due)

@@ -14,7 +14,6 @@ import torch
 from manyhands._internal.files import open_atomic
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.launch.hosts.events import notify_supervisor
-from manyhands.parallel.strategies.common import buffers as buffer_policy
 from manyhands.tasks.data.user_files.reader import DESCRIPTION_FILE, write_description
 from manyhands.training.checkpoints import checkpoint, copies, run_state
 from manyhands.training.checkpoints.compatibility import TensorSignature, check_same_model, check_same_run, describe_run
@@ -29,7 +28,7 @@ from manyhands.training.checkpoints.whole_model import (
     take_local_shard,
 )
 from manyhands.training.logging.run_log import EVENTS, METRICS, SUMMARY, MetricsLog
-from manyhands.training.run import ResumePoint, RunState, get_device, get_replica_group
+from manyhands.training.run import ResumePoint, RunState, get_device
 from manyhands.training.sampling.sampler import Cursor
 
 log = logging.getLogger(__name__)
@@ -144,21 +143,15 @@ def resume(run: RunState) -> None:
     comm.barrier()
 
 
-def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
-    """Write a checkpoint with the parameters combined over all workers (`Worker.consensus`). Collective.
-
-    Return the checkpoint's folder on rank 0, which writes it; None on other ranks, or if it was not written.
-    """
+def save(run: RunState, metrics: MetricsLog) -> None:
+    """Write a checkpoint with the parameters combined over all workers (`Worker.consensus`). Collective."""
     if run.options.out is None:
-        return None
-    strategy, gather = run.plan.strategy, run.checkpoints.gather
+        return
+    cursor = run.progress.cursor
+    gather = run.checkpoints.gather
     run.replica.rest()
     parameters = run.worker.consensus()
-    synced_buffers = buffer_policy.synchronize_buffers(
-        run.replica.places,
-        get_replica_group(run.comm),
-        run.plan.buffers,  # type: ignore[arg-type]
-    )
+    synced_buffers = run.synchronize_buffers()
     entries = TrainEntries(
         origin=_describe_origin(run),
         cursor=list(cursor),
@@ -172,21 +165,17 @@ def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
     )
     if run.replica.loss_scale is not None:
         entries["loss_scale"] = run.replica.loss_scale.state()
-    device = get_device(run.plan, run.comm)
     omit_base = run.setup.omit_base
-    names, blocks, since = (
-        omit_base(run.setup.stored_names or {}),
-        run.replica.blocks,
-        run.progress.running_loss.state(),
-    )
+    names = omit_base(run.setup.stored_names or {})
+    blocks = run.replica.blocks
     parts = PartWriter(run.comm) if names else None
     collected = run_state.collect(
         run.worker,
-        strategy,
+        run.plan.strategy,
         run.comm,
         run.schedule,
-        device=device,
-        since=since,
+        device=get_device(run.plan, run.comm),
+        since=run.progress.running_loss.state(),
         parts=parts,
         gather=gather,
         attributes=run.setup.attributes,
@@ -221,11 +210,10 @@ def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
             parts.finish()
         if contents is None:  # rank 0 may still be reading parameters that the workers share
             run.comm.barrier()
-            return None
+            return
     if path is not None and run.callbacks:
         run.callbacks.notify("on_checkpoint", step=cursor.step, lr=run.lr, checkpoint=path)
     run.comm.barrier()
-    return None if path is None else str(path)
 
 
 def _write_on_rank_zero(
@@ -313,20 +301,12 @@ def _describe_origin(run: RunState) -> dict[str, Any]:
     return describe_run(run.task, run.replica.optimizer, run.schedule, n=run.sampler.n, data=run.splits.name)
 
 
-def find_newest_checkpoint(run: RunState) -> str | None:
-    """Return the folder of the newest checkpoint."""
-    if run.options.out is None:
-        return None
-    folders = sorted((Path(run.options.out) / "checkpoints").glob("step-*"))
-    return str(folders[-1]) if folders else None
-
-
-def find_newest_finite_checkpoint(run: RunState) -> str | None:
-    """Return the folder of the newest undamaged checkpoint whose parameters are all finite."""
+def find_newest_checkpoint(run: RunState, *, must_be_finite: bool) -> str | None:
+    """Return the folder of the newest checkpoint, or of the newest undamaged one whose parameters are all finite."""
     if run.options.out is None:
         return None
     for folder in sorted((Path(run.options.out) / "checkpoints").glob("step-*"), reverse=True):
         with contextlib.suppress(DamagedFile):
-            if all(bool(v.isfinite().all()) for v in checkpoint.load(folder, lazy=True).model.values()):
+            if not must_be_finite or all(v.isfinite().all() for v in checkpoint.load(folder, lazy=True).model.values()):
                 return str(folder)
     return None

@@ -113,13 +113,10 @@ def write_bytes(path: Path, parts: Iterable[memoryview]) -> FileChecksum:
 
 def compute_checksum(path: Path) -> FileChecksum:
     """Return the size and SHA-256 of the regular file ``path``, without following a symbolic link."""
-    digest, size_B = hashlib.sha256(), 0
     descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0))
     with open(descriptor, "rb", buffering=0) as file:
-        while chunk := file.read(CHUNK_B):
-            digest.update(chunk)
-            size_B += len(chunk)
-    return FileChecksum(size_B, digest.hexdigest())
+        digest = hashlib.file_digest(file, "sha256")
+        return FileChecksum(file.tell(), digest.hexdigest())
 
 
 def view_as_bytes(tensor: Tensor) -> memoryview:

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat.trees import tree_map
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.tasks.models.accuracy import DecodedBatch, TargetFormat
 from manyhands.tasks.models.metrics import (
@@ -58,7 +58,7 @@ class MetricAccumulator:
         """Update the stateful metrics on worker 0 with all workers' chunks. Collective; ``samples`` may be 0."""
         if not self._counting:
             return
-        own = [_to_cpu(outputs), _to_cpu(target)] if samples else None
+        own = tree_map_only(Tensor, lambda x: x.detach().cpu(), [outputs, target]) if samples else None
         for chunk in gather(comm, own) or []:
             for metric in self._counting.values() if chunk else ():
                 metric.update(*chunk)
@@ -84,7 +84,3 @@ def _make_empty_copy(metric: Metric) -> Metric:
     if callable(getattr(empty, "reset", None)):
         empty.reset()
     return empty
-
-
-def _to_cpu(tree: Any) -> Any:
-    return tree_map(lambda t: t.detach().cpu() if isinstance(t, Tensor) else t, tree)

@@ -21,6 +21,7 @@ from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.parallel.strategies.common.gpu_step import GuardedWorker, can_guard
 from manyhands.training import nonfinite
 from manyhands.training.gpu.buffer_rollback import DeviceBufferSnapshot
+from manyhands.training.json_collectives import broadcast_numbers
 from manyhands.training.logging.progress import BAR_EVERY_S
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.logging.step_log import MAX_INTERVAL_GROWTH
@@ -131,12 +132,8 @@ class LossBacklog:
 
     def _choose_length(self, step_s: float) -> None:
         """Choose, from rank 0's step time, how many steps to queue before losses are next read from the GPU."""
-        length = torch.tensor(
-            [max(1, int(min(READ_INTERVAL_S / step_s, MAX_INTERVAL_GROWTH * self._length, MAX_UNREAD_STEPS)))]
-        )
-        with self._run.comm.count_as("control"):
-            self._run.comm.broadcast(length).wait()
-        self._length = int(length)
+        length = max(1, int(min(READ_INTERVAL_S / step_s, MAX_INTERVAL_GROWTH * self._length, MAX_UNREAD_STEPS)))
+        (self._length,) = broadcast_numbers(self._run.comm, [length])
 
     def _skip_or_stop(self, step: _UnreadStep, earlier: int, *, what: str) -> None:
         """Record a non-finite step as skipped, or rewind data and schedule to it and raise
@@ -147,10 +144,8 @@ class LossBacklog:
         run, share, suspects = self._run, step.share, step.suspects
         if self._refetches:
             suspects = nonfinite.find_nonfinite_samples(share, *run.splits.train.rows(share.indices))
-        samples, error = (
-            nonfinite.gather_nonfinite_indices(run, share, suspects),
-            NonFiniteLoss(share.before.step, what=what),
-        )
+        samples = nonfinite.gather_nonfinite_indices(run, share, suspects)
+        error = NonFiniteLoss(share.before.step, what=what)
         if nonfinite.may_skip(run, error):
             nonfinite.record_skipped_step(run, share.before.step, samples, self._metrics)
             return

@@ -122,7 +122,7 @@ class TraceRecorder:
         if workers is None:
             return ""
         first = workers[0]
-        shift = {worker.rank: _compute_clock_shift_s(worker, first) for worker in workers}
+        shift = {worker.rank: 0.0 if worker.host == first.host else first.began - worker.began for worker in workers}
         start = min(worker.began + shift[worker.rank] for worker in workers)
         remote = [worker.rank for worker in workers if worker.host != first.host]
         remarks = {
@@ -237,8 +237,3 @@ def _get_host_id() -> str:
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     except OSError:
         return platform.node()
-
-
-def _compute_clock_shift_s(worker: WorkerSpans, first: WorkerSpans) -> float:
-    """Return the difference between a worker's clock and the first worker's."""
-    return 0.0 if worker.host == first.host else float(first.began - worker.began)

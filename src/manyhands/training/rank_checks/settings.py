@@ -24,10 +24,11 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSa
 from manyhands._internal.grammar import ParsedCall, parse_call
 from manyhands._internal.model_names import parse_pretrained
 from manyhands.communication.communicator import Communicator
-from manyhands.errors import BadInput, CommunicationError
+from manyhands.errors import BadInput
 from manyhands.launch.hash_seed import DEFAULT_HASH_SEED, HASH_SEED_VARIABLE
 from manyhands.parallel.strategies.common.step_sync import all_gather_json
 from manyhands.tasks.models.pretrained import get_report
+from manyhands.training.checkpoints.host_folders import reject_together
 from manyhands.training.plan import Plan
 from manyhands.training.rank_checks.samples import find_data_difference, is_path
 from manyhands.training.task import format_spec
@@ -107,10 +108,8 @@ def _list_differences(ranks: Sequence[Mapping[str, Sequence[str]]]) -> Iterator[
 
 
 def _reject(what: str, differences: Sequence[str], comm: Communicator, advice: str) -> NoReturn:
-    # A rank that raises closes its connections, so all must have the result first. After that, losing a peer is normal.
-    with contextlib.suppress(CommunicationError), comm.count_as("control"):
-        comm.barrier()
-    raise BadInput("\n  ".join([f"The ranks have different {what}:", *differences]) + f"\n{advice}")
+    with reject_together(comm):
+        raise BadInput("\n  ".join([f"The ranks have different {what}:", *differences]) + f"\n{advice}")
 
 
 def describe_plan(plan: Plan, *, ignore: Collection[str] = ()) -> RankSettings:

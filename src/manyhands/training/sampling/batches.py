@@ -61,8 +61,8 @@ def _make_batch_source(run: RunState) -> Callable[[Iterator[BatchShare]], to_gpu
     if device == "cpu":
         return lambda shares: fetch_batches(run, shares)
     sharing = -(-run.comm.size // torch.cuda.device_count())  # at most: some workers may be on other hosts
-    if (resident := to_gpu.load_onto_gpu(data, device, sharing)) is not None:
-        return resident.batches
+    if (fetch_on_gpu := to_gpu.load_onto_gpu(data, device, sharing)) is not None:
+        return fetch_on_gpu
     ahead = to_gpu.is_tensor_backed(data) or (run.setup.fetchers > 0 and isinstance(data, CollatedDataset))
     return lambda shares: to_gpu.copy_batches(fetch_batches(run, shares), device, ahead=ahead)
 

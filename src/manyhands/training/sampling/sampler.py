@@ -174,7 +174,12 @@ class Sampler:
 
     def _check(self, cursor: Cursor) -> None:
         """Reject a cursor that lies outside this data set."""
-        _check_cursor(cursor, self.n)
+        _require(min(cursor) >= 0, f"{cursor} is no place in a run: nothing in it may be negative.")
+        _require(
+            cursor.position < self.n,
+            f"The checkpoint is at sample {cursor.position} of epoch {cursor.epoch}, but the data set has {self.n} "
+            "samples: it is another data set. Resume with the one the run began with.",
+        )
 
     def _batches(self, before: Cursor, epochs: int | None, steps: int | None) -> Iterator[BatchShare]:
         while epochs is None or before.epoch < epochs:
@@ -219,15 +224,6 @@ class Sampler:
         if epoch != self._epoch:
             self._epoch, self._order = epoch, make_permutation(self.n, self.seed, epoch)
         return self._order
-
-
-def _check_cursor(cursor: Cursor, n: int) -> None:
-    _require(min(cursor) >= 0, f"{cursor} is no place in a run: nothing in it may be negative.")
-    _require(
-        cursor.position < n,
-        f"The checkpoint is at sample {cursor.position} of epoch {cursor.epoch}, but the data set has {n} samples: "
-        "it is another data set. Resume with the one the run began with.",
-    )
 
 
 def _require(condition: bool, message: str) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import deque
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from typing import Any, TypeGuard
 
@@ -33,26 +33,24 @@ def is_tensor_backed(data: Dataset) -> TypeGuard[Arrays]:
     return type(data) in (Arrays, ByteImages)
 
 
-def load_onto_gpu(data: Dataset, device: str, workers: int) -> GpuResidentData | None:
-    """Copy the whole data set to ``device``; return None if it does not qualify or fit. ``workers`` share that GPU."""
+def load_onto_gpu(data: Dataset, device: str, workers: int) -> Callable[[Iterator[BatchShare]], Batches] | None:
+    """Copy the whole data set to ``device``; return None if it does not qualify or fit. ``workers`` share that GPU.
+
+    The result fetches batch shares by indexing the data there, so that a step transfers only sample indices.
+    """
     if not is_tensor_backed(data) or data.size_B * workers > MAX_MEMORY_FRACTION * cuda.mem_get_info(device)[0]:
         return None
-    return GpuResidentData(data, device)
+    resident = data.to(device)
+    host_targets = list_tensors(data.target)
 
-
-class GpuResidentData:
-    """A data set that resides on a GPU, so that a step transfers only sample indices."""
-
-    def __init__(self, data: Arrays, device: str) -> None:
-        self._data, self._device, self._host_targets = data.to(device), device, list_tensors(data.target)
-
-    def batches(self, shares: Iterator[BatchShare]) -> Batches:
-        """Yield ``(share, inputs, target)`` for each of this worker's batch shares, indexing the data on the GPU."""
+    def fetch(shares: Iterator[BatchShare]) -> Batches:
         for share in shares:
-            inputs, target = self._data.rows(_copy_async(share.indices, self._device))
-            for x, whole in zip(list_tensors(target), self._host_targets, strict=True):
+            inputs, target = resident.rows(_copy_async(share.indices, device))
+            for x, whole in zip(list_tensors(target), host_targets, strict=True):
                 register_host_copy(x, functools.partial(whole.index_select, 0, share.indices))
             yield share, inputs, target
+
+    return fetch
 
 
 def copy_batches(batches: Batches, device: str, *, ahead: bool) -> Batches:
