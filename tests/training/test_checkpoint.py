@@ -292,6 +292,14 @@ def test_a_truncated_newest_checkpoint_falls_back_to_the_one_before(tmp_path, na
     assert str(newest) in caplog.text
 
 
+def test_the_cause_of_damage_is_stated_once(tmp_path):
+    path = save_some(tmp_path, 3)
+    flip_bit(path / "model.safetensors", 2000)
+    with pytest.raises(DamagedFile) as caught:
+        load(path)
+    assert str(caught.value) == f"{path}: model.safetensors does not match the SHA-256 in its manifest"
+
+
 @pytest.mark.parametrize("name", FILES)
 def test_every_flipped_bit_is_detected(tmp_path, name):
     path = save_some(tmp_path, 3)

@@ -233,10 +233,8 @@ def get_checkpoint_path(folder: Path, step: int) -> Path:
 
 def hash_manifest(path: Path) -> str:
     """Return the SHA-256 of a checkpoint's manifest, which lists all file hashes and so identifies the checkpoint."""
-    try:
+    with report_damage(path):
         return compute_checksum(path / MANIFEST_FILE).sha256
-    except OSError as e:
-        raise DamagedFile(f"{path}: cannot be read: {e.strerror or e}") from e
 
 
 def read_state_keys(path: Path) -> set[str] | None:
@@ -262,7 +260,7 @@ def load(path: Path, *, lazy: bool = False) -> Checkpoint:
     `StoredTensor` in the place of each tensor.
     """
     step = parse_step(path)
-    try:
+    with report_damage(path):
         verify(path, step)
         document = json.loads((path / STRUCTURE_FILE).read_bytes())
         if lazy:
@@ -277,6 +275,15 @@ def load(path: Path, *, lazy: bool = False) -> Checkpoint:
             averaged = load_file(path / EMA_FILE)
             ema = {name: averaged[aliases.get(name, name)].clone() for name in document["names"]}
         return Checkpoint(step, model, decode(document["state"], tensors), path, ema=ema)
+
+
+@contextlib.contextmanager
+def report_damage(path: Path) -> Iterator[None]:
+    """Raise `DamagedFile` for an error in reading or parsing the checkpoint in ``path``."""
+    try:
+        yield
+    except DamagedFile:
+        raise
     except OSError as e:
         raise DamagedFile(f"{path}: cannot be read: {e.strerror or e}") from e
     except (SafetensorError, BadInput, ValueError, LookupError, TypeError, AttributeError, RecursionError) as e:

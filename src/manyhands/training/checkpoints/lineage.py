@@ -100,7 +100,7 @@ def list_entries(folder: Path) -> tuple[list[CheckpointEntry], list[tuple[int, s
 
 def read_entry(path: Path) -> CheckpointEntry:
     """Describe the checkpoint in ``path``; raise `DamagedFile` if its manifest or its JSON file is damaged."""
-    try:
+    with checkpoint.report_damage(path):
         step = checkpoint.parse_step(path)
         expected = read_manifest(path, step)[STRUCTURE_FILE]
         get_regular_file_size(path, STRUCTURE_FILE)
@@ -108,12 +108,6 @@ def read_entry(path: Path) -> CheckpointEntry:
         if hashlib.sha256(document).hexdigest() != expected.sha256:
             raise DamagedFile(f"{path}: {STRUCTURE_FILE} does not match the SHA-256 in its manifest")
         stored = decode(json.loads(document)["state"].get("lineage"), {})
-    except DamagedFile:
-        raise
-    except OSError as e:
-        raise DamagedFile(f"{path}: cannot be read: {e.strerror or e}") from e
-    except (BadInput, ValueError, LookupError, TypeError, AttributeError, RecursionError) as e:
-        raise DamagedFile(f"{path}: does not have the form of a checkpoint: {type(e).__name__}: {e}") from e
     manifest_hash = checkpoint.hash_manifest(path)
     lineage = stored or _infer_lineage(manifest_hash)
     return CheckpointEntry(name=path.name, step=step, manifest_hash=manifest_hash, lineage=lineage)
