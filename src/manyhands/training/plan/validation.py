@@ -229,7 +229,7 @@ def _check_names(plan: Plan, problems: ProblemList) -> list[UnknownName]:
                 get_transport(name)
             except BadInput as e:
                 problems.add(f"transport={name}", str(e), "E.g. transport=auto.")
-        elif kind == "engine" and isinstance(name, str) and ":" in name:
+        elif kind == "engine" and isinstance(name, str) and ":" in name:  # type: ignore[redundant-expr]
             if (error := find_engine_class_error(name)) is not None:
                 problems.add(f"engine={name!r}", error, "E.g. engine=auto.")
         else:
