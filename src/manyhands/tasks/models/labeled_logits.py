@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands.tasks.models.logits import LOGITS, has_auxiliary_loss, returns_logits
 
-#: The logits of a chunk take up to so many bytes, unless it would have too few rows to pay for reading the weights.
+#: The maximum size of a chunk's logits, and the minimum number of its rows, which pays for reading the weights.
 CHUNK_B, MIN_CHUNK_ROWS = 2**25, 128
 
 

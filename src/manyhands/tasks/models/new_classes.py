@@ -27,7 +27,7 @@ def append_rows(stored: Tensor, count: int) -> Tensor:
 
 @torch.no_grad()
 def load_shorter_tensors(model: nn.Module, stored: Mapping[str, StoredTensor], classes: int) -> list[str]:
-    """Load the tensors with a row for each of so many stored classes, if the model has more; return their names."""
+    """Load the tensors with a row for each of the stored ``classes``, if the model has more; return their names."""
     loaded = []
     for name, tensor in model.state_dict(keep_vars=True).items():
         if name in stored and is_longer(tensor.shape, stored[name].shape) and stored[name].shape[0] == classes:

@@ -28,7 +28,7 @@ GatherFn = Callable[[Communicator, Any], list[Any] | None]
 
 
 def get_chunk_B(comm: Communicator, targets: int = 1) -> int:
-    """Return the size of the chunks that a rank sends to so many targets at once."""
+    """Return the size of the chunks that a rank sends to ``targets`` ranks at once."""
     return int(min(max(comm.timeout_s * SLOWEST_LINK_Bps / targets, MIN_CHUNK_B), MAX_CHUNK_B))
 
 

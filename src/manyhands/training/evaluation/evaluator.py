@@ -26,14 +26,14 @@ MAX_CHUNK_SIZE = 500
 #: Minimum samples per forward pass: fewer would be slow for small models, and without a backward pass a few more
 #: than in a step cost little.
 MIN_CHUNK_SIZE = 64
-#: Micro-batches show that memory is scarce. A pass without gradients then takes up to so many of them.
+#: Micro-batches show that memory is scarce. This is the maximum number of them in a pass without gradients.
 MAX_PASS_RATIO = 8
 #: Why most tasks without an accuracy have none.
 NO_CLASSES_REASON = "the targets are numbers to approximate, not classes"
 
 
 def choose_chunk_size(samples: int, micro_batches: int = 1, data: Dataset | None = None) -> int:
-    """Return the evaluation batch size of a worker that trains on ``samples`` in so many passes.
+    """Return the evaluation batch size of a worker that trains on ``samples`` in ``micro_batches`` passes.
 
     An evaluation should need no more memory than a step. In passes of 500, the process of a small GPT grew from 390 to
     570 to 650 MB.

@@ -52,7 +52,7 @@ REPORT_EVERY_S = 1.0
 COLLECTS_PER_REPORT = 4
 #: Times are sampled at the end of a step, at most this often.
 SAMPLE_EVERY_S = 0.5
-#: The recent times cover this long, and at least so many samples.
+#: The period that the recent times cover, and the minimum number of samples in them.
 RECENT_S, MIN_RECENT_SAMPLES = 10.0, 4
 #: How long the end of a run waits for its last report, on a disk or link that does not answer.
 LAST_REPORT_TIMEOUT_S = 5.0

@@ -38,7 +38,7 @@ from manyhands.tasks.data.user_files.samples import build_splits, split_arrays
 _INPUT_NAMES = ("x", "inputs", "input", "data", "features", "images", "arr0")
 _TARGET_NAMES = ("y", "target", "targets", "label", "labels", "arr1")
 _PARTS = ("train", "test", "validation", "valid", "val")
-#: So many columns of a matrix have fingerprints like those of a table.
+#: The maximum number of a matrix's columns that have fingerprints like those of a table.
 _MAX_COLUMNS = 48
 
 

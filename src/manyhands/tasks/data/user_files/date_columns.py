@@ -16,7 +16,7 @@ from manyhands.tasks.data.user_files.options import FileOptions, format_names, f
 from manyhands.tasks.data.user_files.raw_table import Cells, TextColumn
 
 DATE_NAME = re.compile(r"(?i:(?<![a-z])dat(e|um)(?![a-z]))|[a-z]Date")
-#: So many different words, such as ``unknown`` or ``0000-00-00``, may stand for a missing date.
+#: The maximum number of different words, such as ``unknown`` or ``0000-00-00``, that stand for a missing date.
 _MAX_BLANKS = 5
 _SAMPLED_CELLS = 100
 _MAX_CATEGORIES = 100

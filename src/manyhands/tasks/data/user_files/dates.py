@@ -19,7 +19,7 @@ from manyhands.tasks.data.user_files.raw_table import Cells
 
 #: The part that is a number: days since 1970. The others are categories.
 TIME_PART = "time"
-#: A cycle is a feature if the dates span so many days.
+#: The days that the dates have to span for each part to be a feature.
 _MIN_SPANS = {TIME_PART: 0, "month": 330, "weekday": 14, "hour": 0}
 _PATTERN = (
     r"^(?:(?P<first>\d{4}|\d\d?|[A-Za-z]{3,9})(?P<mark>[-/. ]) ?(?P<second>\d\d?|[A-Za-z]{3,9})(?:[-/. ]|, )"

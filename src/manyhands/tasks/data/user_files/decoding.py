@@ -14,7 +14,7 @@ from manyhands.tasks.data.user_files.options import UnreadableFile, format_optio
 
 #: Memory for each byte of a file while it is parsed, as Python's strings or as int64 tokens.
 MEMORY_PER_BYTE = 10
-#: A file that is read in blocks has so many characters in each, and the rest of a line or of a quoted cell.
+#: The characters in each block of a file that is read in blocks, before the rest of a line or of a quoted cell.
 BLOCK_CHARACTERS = 2**20
 _MAX_QUOTED_LINES = 1000
 _BINARY_FORMATS = {b"PK\x03\x04": "an Excel workbook or ZIP archive", b"\xd0\xcf\x11\xe0": "an Excel workbook"}

@@ -23,7 +23,7 @@ from manyhands.tasks.data.user_files.options import format_names
 from manyhands.tasks.data.user_files.overlap import TrainingOverlap
 
 FINGERPRINT_FILE = "data.fingerprints"
-#: So many rows of a training are sketched, and the sketches of so many trainings are kept.
+#: The maximum number of a training's rows that are sketched, and of trainings whose sketches are kept.
 MAX_SKETCHED_ROWS, MAX_GENERATIONS = 2**15, 3
 #: A column has been rounded if its values lie this many times farther apart than in training.
 _COARSER = 5

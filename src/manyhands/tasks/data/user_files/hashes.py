@@ -16,7 +16,7 @@ Hashes = NDArray[np.uint64]
 Mask = NDArray[np.bool_]
 
 _GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)
-#: So many samples are hashed at once, which stay in the cache.
+#: The number of samples that are hashed at once, small enough to stay in the cache.
 _BLOCK_SAMPLES = 2**15
 _SECOND = 1 / 86_400
 

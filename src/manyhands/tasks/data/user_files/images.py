@@ -31,7 +31,7 @@ SUFFIXES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".webp", ".tif", "
 MAX_KEPT_SIDE, DEFAULT_SIDE = 256, 64
 #: Samples up to this size are decoded once and kept in memory; more are decoded whenever they are used.
 MAX_DECODED_B = 2**28
-#: So many images that look truncated are decoded at the start, at most: some cameras append data to every image.
+#: The maximum number of seemingly truncated images to decode at the start: some cameras append data to every image.
 MAX_CHECKED_IMAGES = 20
 MAX_MEASURED_IMAGES = 256
 _END_MARKERS = {**dict.fromkeys((".jpg", ".jpeg", ".jfif"), b"\xff\xd9"), ".png": b"IEND"}

@@ -19,7 +19,7 @@ MIN_NUMBERS = 30
 _MIN_PART = 8
 #: The smallest factor that counts as another unit: a mile has 1.6 kilometers.
 _MIN_SHIFT = math.log(1.5)
-#: By so much a level has to lie beyond those of all parts.
+#: The margin by which a level has to lie beyond those of all parts.
 _MARGIN = math.log(1.2)
 
 Magnitudes = dict[str, Any]

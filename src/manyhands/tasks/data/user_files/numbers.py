@@ -28,11 +28,11 @@ _RANGE = re.compile(r"([1-9]\d*)-([1-9]\d*)")
 #: Letters that may stand for thousands, millions and so on.
 _MULTIPLES = frozenset("KMBGT")
 _AS_MISSING = "bad_cells='missing'"
-#: A message gives an example for so many columns.
+#: The maximum number of columns for which a message gives an example.
 _MAX_EXAMPLES = 8
 #: A point that cannot separate thousands: other than three digits follow it, or other than one to three precede it.
 _UNAMBIGUOUS = r"\.(?:\d{0,2}$|\d{4}|\d{0,2}[eE])|^[-+]?(?:0\d*|\d{4,})?\."
-#: So many cells usually show what a column is not, before all are read.
+#: The number of first cells that are tried before all are read; they usually show what a column is not.
 _HEAD_CELLS = 100
 
 #: A column's values for each decimal mark that all its cells allow.

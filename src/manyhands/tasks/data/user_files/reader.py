@@ -40,7 +40,7 @@ from manyhands.tasks.data.user_files.samples import get_targets
 from manyhands.tasks.data.user_files.spec import FILE_SPEC, get_file_kind, iter_parquet_files, parse_file_spec
 
 DESCRIPTION_FILE = "data.json"
-#: So much of each image enters the digest of a folder, besides its name and size.
+#: The leading bytes of each image that enter the digest of a folder, besides its name and size.
 _HASHED_IMAGE_B = 2**16
 #: Entries of a description that may change on a resume, as long as what follows from them does not.
 _UNCOMPARED_KEYS = (

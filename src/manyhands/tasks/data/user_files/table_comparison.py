@@ -21,13 +21,13 @@ from manyhands.tasks.data.user_files.table_encoder import ParsedRows, TableEncod
 
 #: A number is far out if it lies beyond the range of training by this share of that range.
 FAR_OUT_MARGIN = 0.25
-#: A date also has to lie so many days before it, or after it. New data is usually later.
+#: The days by which a date also has to lie before that range, or after it. New data is usually later.
 _EARLIER_DAYS, _LATER_DAYS = 366, 5 * 366
 #: The range that is assumed, in standard deviations, for an encoding that has not stored one.
 _ASSUMED_RANGE = 8
 #: Below this share zeros are rare in a column, and above it its values seldom repeat.
 _RARE_SHARE = 0.25
-#: Magnitudes are measured on so many rows, in so many consecutive parts, and by the categories of so many columns.
+#: For measuring magnitudes: the number of rows, of their consecutive parts, and of ways to partition them.
 _MEASURED_ROWS, _PARTS, _PARTITIONS = 2**14, 24, 16
 
 #: A problem, the cells that have it, and their share in training.

@@ -19,7 +19,7 @@ from manyhands.tasks.data.user_files.options import UnreadableFile, format_names
 from manyhands.tasks.data.user_files.raw_table import Cells, RawTable, TextColumn, name_columns
 from manyhands.tasks.data.user_files.table_source import TableSource
 
-#: New rows are read in blocks of about so many cells.
+#: The approximate number of cells in a block of new rows.
 BLOCK_CELLS = 2**18
 _UNITS_PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
