@@ -40,6 +40,7 @@ from manyhands.engine.tape.defer import placeholders
 from manyhands.engine.tape.ir.memory import make_untracked_alias
 from manyhands.engine.tape.ir.sizes import SizeSpace
 from manyhands.engine.tape.trace.symbolic import SymbolicRecorder
+from manyhands.tasks.models.architectures.gpt import TransformerBlock
 from tests.torch_versions import IS_OLD_TORCH, needs_torchscript
 
 PACKAGE = Path(__file__).parents[2] / "src" / "manyhands"
@@ -187,6 +188,15 @@ def test_the_compiler_passes_over_hidden_functions_and_our_own():
         *results, is_compiled = torch.compile(lambda x: outer(x), backend="eager")(torch.ones(1))
     assert (results, is_compiled) == ([2, 3, 1], True)
     assert {"inner", "hidden", "visible", "make_untracked_alias"}.intersection(names) == {"visible"}
+
+
+@pytest.mark.wide
+def test_the_compiler_takes_the_built_in_models():
+    from torch._dynamo import trace_rules
+
+    with compat.skip_own_frames():
+        assert trace_rules.check(make_untracked_alias)
+        assert not trace_rules.check(TransformerBlock.forward)
 
 
 @pytest.mark.wide

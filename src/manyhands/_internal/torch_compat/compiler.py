@@ -40,7 +40,7 @@ _FrameStrategy = find("_C._dynamo.eval_frame._FrameExecStrategy", fallback=None)
 _SKIP = find("_C._dynamo.eval_frame._FrameAction.SKIP", fallback=None)
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 #: The built-in models are plain torch, and there to be compiled.
-_MODELS = f"{_PACKAGE}models{os.sep}"
+_MODELS = f"{_PACKAGE}tasks{os.sep}models{os.sep}"
 _Hidden = TypeVar("_Hidden", bound=Callable[..., Any])
 
 COMPILER_MODULE = "torch._dynamo"
