@@ -109,7 +109,6 @@ def test_timing_torch_changes_no_bit(monkeypatch):
     for repeats in (0, 3):
         monkeypatch.setattr(torch_times, "REPEATS", repeats)
         monkeypatch.setattr(torch_times, "MAX_REPEATED_S", HANG_GUARD_S)
-        monkeypatch.setattr("manyhands.engine.patches.checks.MAX_REPEATED_S", repeats * HANG_GUARD_S)
         results.append(train(40)[1])
     torch.testing.assert_close(*results, rtol=0, atol=0)
 

@@ -9,7 +9,7 @@ from time import perf_counter
 from typing import TypeVar
 
 T = TypeVar("T")
-#: Work that takes at most so long is timed again, since its first run after native steps finds the caches cold.
+#: Work that takes at most this long is timed again, since its first run after native steps finds the caches cold.
 MAX_REPEATED_S, REPEATS = 0.003, 2
 #: From this length on, the system's ticks show how much of a time went into fresh pages, which a training would reuse.
 MIN_TICKED_S = 0.05
@@ -41,8 +41,8 @@ class TorchTime:
         """Note how long torch has taken. Disturbances only add time, so the shortest counts."""
         self._shortest_s[size] = min(time_s, self._shortest_s.get(size, time_s))
 
-    def measure(self, compute: Callable[[], T], size: int = 1) -> T:
-        """Time a function that has no effect, and return its result."""
+    def measure(self, compute: Callable[[], T], size: int = 1, *, scale: Callable[[float], float] = float) -> T:
+        """Time a function that has no effect, and return its result. ``scale`` turns its time into that of a use."""
         for _ in range(1 + REPEATS * (self.uses >= 3)):
             before, began_s = os.times(), perf_counter()
             result = compute()
@@ -50,7 +50,7 @@ class TorchTime:
                 after = os.times()
                 user_s, system_s = after.user - before.user, after.system - before.system
                 time_s *= 1 - min(system_s / (user_s + system_s or 1), 0.5)
-            self.add_sample(time_s, size)
+            self.add_sample(scale(time_s), size)
             if time_s > MAX_REPEATED_S:
                 break
         return result

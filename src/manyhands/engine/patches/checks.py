@@ -8,8 +8,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Iterable
-from time import perf_counter
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from manyhands._internal.comparison import is_close
+from manyhands._internal.torch_times import TorchTime
 from manyhands.engine.operators.bindings.tensor_list import is_dense
 from manyhands.engine.tape.defer.weights import has_concurrent_writers
 
@@ -25,10 +25,8 @@ log = logging.getLogger(__name__)
 #: The first call is checked, and from there on each that multiplies the count by this.
 CHECK_FACTOR = 4
 MAX_SAMPLED_ELEMENTS = 2**20
-#: About so much of torch's update of a tensor does not grow with its elements.
+#: The part of torch's time for the update of a tensor that does not grow with its elements.
 TENSOR_S = 3e-5
-#: An update that takes at most this long is timed again, since most of its first run may go into fresh pages.
-MAX_REPEATED_S = 0.02
 _FLOAT32 = torch.finfo(torch.float32)
 
 
@@ -41,6 +39,13 @@ class ElementSample:
     def select(self, x: Tensor) -> Tensor:
         """Return a view of those elements."""
         return x.detach().as_strided([x.numel()], [1])[:: self.stride] if x.dim() else x.detach()
+
+    def check(self, pairs: Sequence[tuple[Tensor, Tensor]], befores: Iterable[Tensor], subject: str) -> bool:
+        """Return whether tensors have changed as torch has changed their samples. If not, `correct` them."""
+        if all(is_same_change(self.select(x), y, before) for (x, y), before in zip(pairs, befores, strict=True)):
+            return True
+        self.correct(pairs, subject)
+        return False
 
     def correct(self, pairs: Iterable[tuple[Tensor, Tensor]], subject: str) -> None:
         """After a difference, give tensors torch's values if the sample has all of them, and warn."""
@@ -64,8 +69,6 @@ class UpdateCheck:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
-        #: How long torch would take for the whole update, once it has computed the copy's.
-        self.torch_s = 0.0
         groups = optimizer.param_groups
         trained = [p for group in groups for p in group["params"] if p.grad is not None]
         self._sample = ElementSample(trained)
@@ -85,20 +88,21 @@ class UpdateCheck:
     def agrees(self, step: Callable[..., Any]) -> bool:
         """After the update, return whether torch's ``step`` gives the copy the same parameters and state."""
         before = {copy: copy.clone() for _, copy in self._list_pairs()}
-        time_s = self._time(step)
+        self._update_twin(step)
         pairs, zero = self._list_pairs(), torch.zeros(())
-        if all(is_same_change(self._sample.select(x), copy, before.get(copy, zero)) for x, copy in pairs):
-            time_s = min(time_s, self._time(step)) if time_s < MAX_REPEATED_S else time_s
-            self.torch_s = time_s + (self._sample.stride - 1) * max(time_s - len(self._copies) * TENSOR_S, time_s / 16)
-            return True
-        self._sample.correct(pairs, f"update of {type(self._twin).__name__}")
-        return False
+        befores = [before.get(copy, zero) for _, copy in pairs]
+        return self._sample.check(pairs, befores, f"update of {type(self._twin).__name__}")
+
+    def measure(self, step: Callable[..., Any], torch_time: TorchTime) -> None:
+        """After `agrees`, time further updates of the copy, and note what torch would take for the whole update."""
+        torch_time.measure(lambda: self._update_twin(step), scale=self._extrapolate_s)
+
+    def _extrapolate_s(self, time_s: float) -> float:
+        return time_s + (self._sample.stride - 1) * max(time_s - len(self._copies) * TENSOR_S, time_s / 16)
 
     @torch.no_grad()
-    def _time(self, step: Callable[..., Any]) -> float:
-        began_s = perf_counter()
+    def _update_twin(self, step: Callable[..., Any]) -> None:
         inspect.unwrap(step)(self._twin)
-        return perf_counter() - began_s
 
     def _list_pairs(self) -> list[tuple[Tensor, Tensor]]:
         pairs = list(self._copies.items())

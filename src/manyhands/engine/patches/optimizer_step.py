@@ -282,7 +282,7 @@ class NativeUpdate:
         if check is None:
             return
         if check.agrees(self._class_step):
-            self.torch_time.add_sample(check.torch_s)
+            check.measure(self._class_step, self.torch_time)
         else:
             self._rule = self._table = None
             self.reason = "the native update differs from torch's"

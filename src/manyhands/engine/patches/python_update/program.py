@@ -14,7 +14,7 @@ from torch import Tensor
 
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.kernels import count_threads
-from manyhands.engine.patches.checks import ElementSample, is_same_change
+from manyhands.engine.patches.checks import ElementSample
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.executable import Executable
 from manyhands.engine.tape.compile.passes import optimize
@@ -180,8 +180,4 @@ class ProgramCheck:
     def agrees(self, values: Sequence[Any], subject: str) -> bool:
         """Return whether the program has written the same. If not, correct its results as far as possible."""
         pairs = [(values[n], self._expected[n]) for n in self._before]
-        befores = self._before.values()
-        if all(is_same_change(self._sample.select(x), y, z) for (x, y), z in zip(pairs, befores, strict=True)):
-            return True
-        self._sample.correct(pairs, subject)
-        return False
+        return self._sample.check(pairs, self._before.values(), subject)
