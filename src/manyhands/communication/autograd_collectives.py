@@ -25,7 +25,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import DONE, Communicator, Work
+from manyhands.communication.communicator import DONE, Communicator, Work, start_gather
 from manyhands.communication.topology import split_evenly
 
 #: The tag that separates model-parallel messages from all others.
@@ -106,7 +106,7 @@ def all_gather_values(values: Sequence[float], group: Communicator) -> Tensor:
     all_values = torch.zeros(group.size, len(values), dtype=torch.float64)
     all_values[group.rank] = torch.tensor(values, dtype=torch.float64)
     with group.count_as("control"):
-        group.all_gather(all_values, [(p * len(values), (p + 1) * len(values)) for p in range(group.size)]).wait()
+        start_gather(all_values, group).wait()
     return all_values
 
 

@@ -23,7 +23,6 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from torch import Tensor
@@ -129,13 +128,3 @@ class ThreadWork:
             self._waiter.counters.communicate_s += time.perf_counter() - began
         if self._error is not None:
             raise self._error
-
-
-@dataclass(frozen=True)
-class VirtualWork:
-    """The `Work` of a simulated job; ``catch_up`` advances the virtual clock to the job's end."""
-
-    catch_up: Callable[[], None]
-
-    def wait(self) -> None:
-        self.catch_up()

@@ -622,6 +622,12 @@ class Communicator(ABC):
         """Return a communicator containing only this rank, without involving other ranks; also called if size is 1."""
 
 
+def start_gather(rows: Tensor, comm: Communicator) -> Work:
+    """Begin to fill a tensor that has one row for each rank, and this rank's already. Collective."""
+    length = rows.numel() // comm.size
+    return comm.all_gather(rows, [(rank * length, (rank + 1) * length) for rank in range(comm.size)])
+
+
 def make_length_error(rank: int, source: int, tag: int, sent_B: int, like: Tensor) -> CommunicationError:
     """Build the error for a message whose size differs from that of the receive buffer; ranks are world ranks."""
     return CommunicationError(

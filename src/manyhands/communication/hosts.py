@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 
 from manyhands._internal.host.identity import get_host_name, get_node_id
-from manyhands.communication.communicator import Communicator
+from manyhands.communication.communicator import Communicator, start_gather
 
 #: Room for a node id and the longest name that DNS allows.
 _DESCRIPTION_B = 320
@@ -22,9 +22,8 @@ def gather_hosts(comm: Communicator) -> list[str]:
     own = describe_host().encode()[:_DESCRIPTION_B]
     rows = torch.zeros(comm.size, _DESCRIPTION_B, dtype=torch.uint8)
     rows[comm.rank, : len(own)] = torch.tensor(list(own), dtype=torch.uint8)
-    bounds = [(rank * _DESCRIPTION_B, (rank + 1) * _DESCRIPTION_B) for rank in range(comm.size)]
     with comm.count_as("consensus"):
-        comm.all_gather(rows, bounds).wait()
+        start_gather(rows, comm).wait()
     return name_hosts([bytes(row).rstrip(b"\0").decode(errors="replace") for row in rows.tolist()])
 
 

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands._internal.number_checks import is_int_at_least, is_positive
-from manyhands.communication.communicator import Communicator
+from manyhands.communication.communicator import Communicator, start_gather
 from manyhands.communication.compression.common.bits import (
     as_payload,
     from_signed_planes,
@@ -40,7 +40,6 @@ from manyhands.communication.compression.common.one_shot import OneShot
 from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import CollectiveCall, ExchangeCost, Paper, SubtractSent
 from manyhands.communication.counting import compute_reference_bytes
-from manyhands.communication.topology import split_evenly
 
 
 def count_sum_bits(workers: int) -> int:
@@ -156,7 +155,7 @@ class TernGrad(OneShot):
             return super().exchange(x, out, comm, state)
         all_scales = torch.empty(size, len(layout.tensors), dtype=layout.dtype)
         all_scales[comm.rank] = self.scales(x, layout)
-        comm.all_gather(all_scales, split_evenly(all_scales.numel(), size)).wait()
+        start_gather(all_scales, comm).wait()
         scales = all_scales.amax(0)
         plus, minus = self.draw(x, scales, state)
         signs = plus.view(np.int8) - minus.view(np.int8)

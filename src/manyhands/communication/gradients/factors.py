@@ -21,12 +21,12 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import DeferredWork, Work
-from manyhands.communication.gradients.mean import StepMean, start_gather, weigh_
+from manyhands.communication.communicator import DeferredWork, Work, start_gather
+from manyhands.communication.gradients.mean import StepMean, weigh_
 
 #: The arithmetic that one thread does while a gigabit link sends a byte.
 FLOPS_PER_B = 400
-#: Factors are sent if they take at most this part of the gradient's traffic, and no longer after so many steps in vain.
+#: Factors are sent if they take at most `MAX_SHARE` of the gradient's traffic, until `MAX_MISSES` steps were in vain.
 MAX_SHARE, MAX_MISSES = 2 / 3, 2
 #: A cache line follows each payload. It is zero if the rank had nothing to send.
 _TRAILER_B = 64

@@ -7,7 +7,7 @@ import math
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import DONE, Communicator, DeferredWork, Work
+from manyhands.communication.communicator import DONE, Communicator, DeferredWork, Work, start_gather
 
 
 class StepMean:
@@ -47,12 +47,6 @@ class StepMean:
     def divide_(self, total: Tensor) -> None:
         """Turn a sum of weighted tensors into their mean."""
         total.div_(sum(self.weights) or 1.0)
-
-
-def start_gather(rows: Tensor, comm: Communicator) -> Work:
-    """Begin to fill a tensor that has one row for each rank, and this rank's already. Collective."""
-    length = rows.numel() // comm.size
-    return comm.all_gather(rows, [(rank * length, (rank + 1) * length) for rank in range(comm.size)])
 
 
 def weigh_(x: Tensor, weight: float) -> Tensor:

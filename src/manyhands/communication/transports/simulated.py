@@ -40,8 +40,8 @@ from contextlib import AbstractContextManager
 import torch
 from torch import Tensor
 
-from manyhands.communication.background import BackgroundRunner, VirtualWork
-from manyhands.communication.communicator import Communicator, Work
+from manyhands.communication.background import BackgroundRunner
+from manyhands.communication.communicator import Communicator, DeferredWork, Work
 from manyhands.communication.topology import format_ranks
 from manyhands.communication.transport import StartMethod, Transport
 from manyhands.communication.transports.common.events import (
@@ -118,7 +118,7 @@ class SimulatedCommunicator(InProcessCommunicator, BackgroundRunner):
                 self.counters.communicate_s += left_s
                 self.elapse(left_s, "background exchange")
 
-        return VirtualWork(catch_up)
+        return DeferredWork(catch_up)
 
     def _access(self, operation: str, x: Tensor, at: int) -> None:
         world = self.world

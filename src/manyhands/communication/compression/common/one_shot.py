@@ -23,7 +23,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands.communication.communicator import Communicator
+from manyhands.communication.communicator import Communicator, start_gather
 from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import (
@@ -36,7 +36,6 @@ from manyhands.communication.compression.compressor import (
 )
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.reduction import compute_slice_bounds
-from manyhands.communication.topology import split_evenly
 from manyhands.errors import DamagedPayload
 
 #: If fewer than one element in ``MIN_SPARSITY_FACTOR`` is non-zero, only these are processed: each costs one or two
@@ -214,7 +213,7 @@ class OneShot(Compressor):
             self.add_(mean, summary, own, -1)
         summaries = torch.zeros(size, slice_B, dtype=torch.uint8)
         summaries[comm.rank, : summary.numel()] = summary
-        comm.all_gather(summaries.view(-1), split_evenly(summaries.numel(), size)).wait()
+        start_gather(summaries, comm).wait()
         out.zero_()
         for (lo, hi), part, row in zip(bounds, parts, summaries, strict=True):
             self.add_(out[lo:hi], row[: self.payload_B(part.layout)], part)
@@ -245,7 +244,7 @@ def _gather_lengths(length: int, comm: Communicator) -> list[int]:
     lengths = torch.zeros(comm.size, dtype=torch.int64)
     lengths[comm.rank] = length
     with comm.count_as("control"):
-        comm.all_gather(lengths, [(p, p + 1) for p in range(comm.size)]).wait()
+        start_gather(lengths, comm).wait()
     result: list[int] = lengths.tolist()
     if min(result) < 0:
         raise DamagedPayload(f"a rank announced a payload of {min(result)} bytes")

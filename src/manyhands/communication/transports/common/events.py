@@ -90,14 +90,14 @@ class QueuedMessage(NamedTuple):
     tensor: Tensor
 
 
+@dataclass(eq=False)
 class ReceiveEvent(WaitEvent):
     """A rank waiting for a message with ``tag`` from ``frm`` (None: from any rank)."""
 
-    def __init__(self, group: RankGroup, rank: int, frm: int | None, tag: int) -> None:
-        self.group = group
-        self.rank = rank
-        self.frm = frm
-        self.tag = tag
+    group: RankGroup
+    rank: int
+    frm: int | None
+    tag: int
 
     def __str__(self) -> str:
         frm = "anyone" if self.frm is None else f"rank {self.group.members[self.frm]}"

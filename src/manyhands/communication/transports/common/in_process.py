@@ -60,14 +60,14 @@ class InProcessCommunicator(Communicator):
             if not common:
                 return [world.zeros(numel, dtype) for _ in offers]
             memory = world.zeros(numel, dtype)
-            world.common[_address(memory)] = memory, frozenset(self.group.members)
+            world.common[storage_id(memory)] = memory, frozenset(self.group.members)
             return [memory for _ in offers]
 
         result: Tensor = self._run_collective("allocate", None, None, make, "common" if common else "", numel, dtype)
         return result
 
     def is_common(self, x: Tensor) -> bool:
-        entry = self.world.common.get(_address(x))
+        entry = self.world.common.get(storage_id(x))
         return entry is not None and entry[1].issuperset(self.group.members)
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
@@ -364,7 +364,3 @@ def _copy_error(e: Exception) -> Exception:
     copy.__dict__.update(e.__dict__)
     copy.args = e.args
     return copy
-
-
-def _address(x: Tensor) -> int:
-    return storage_id(x)

@@ -21,6 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from manyhands._internal.host.process_memory import list_file_mappings
 from manyhands.communication.communicator import (
     Board,
     Lock,
@@ -313,8 +314,8 @@ def _unlink_segments() -> None:
     MPICH removes them when it ends, but not when it is killed: then 4 MB would stay in /dev/shm.
     """
     with contextlib.suppress(OSError):
-        for line in Path("/proc/self/maps").read_text().splitlines():
-            path = Path(line.split(maxsplit=5)[-1])
+        for mapping in list_file_mappings():
+            path = Path(mapping.path)
             if path.parent == Path("/dev/shm") and path.name.startswith("mpich_shm_"):
                 path.unlink(missing_ok=True)
 

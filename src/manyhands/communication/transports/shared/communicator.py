@@ -18,16 +18,17 @@ The file is long because each operation has two versions, for symmetric and for 
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import math
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import ClassVar, NamedTuple
 
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
+from manyhands.communication.communicator import DONE, Board, Communicator, DeferredWork, Lock, Received, Work
 from manyhands.communication.reduction import compute_slice_bounds, normalize_weights, reduce_into
 from manyhands.communication.transports.shared import Shared, calls, mutex
 from manyhands.communication.transports.shared.barrier import LINE_WORDS, SharedBarrier, count_barrier_words
@@ -66,19 +67,6 @@ class _ControlLayout(NamedTuple):
         steps = exchange + 2 * size * LINE_WORDS * 8
         mailbox = -(-(steps + size * 8) // PAGE_B) * PAGE_B
         return cls(exchange, steps, mailbox, mailbox + bytes_needed(size))
-
-
-class _PendingSend:
-    """The `Work` of a send whose message did not fit into the shared-memory ring buffer at once."""
-
-    def __init__(self, comm: SharedCommunicator, message: OutgoingMessage) -> None:
-        self._comm = comm
-        self._message = message
-
-    def wait(self) -> None:
-        comm = self._comm
-        with comm._count_message_time(comm._mail):
-            comm._mail.wait_until_sent(self._message, comm.step)
 
 
 class SharedCommunicator(Communicator):
@@ -414,7 +402,12 @@ class SharedCommunicator(Communicator):
         pending = self._mail.send(x, to, tag, self.step)
         self.counters.moved_B += x.nbytes
         self.counters.communicate_s += time.perf_counter() - t0
-        return DONE if pending is None else _PendingSend(self, pending)
+        return DONE if pending is None else DeferredWork(functools.partial(self._finish_send, pending))
+
+    def _finish_send(self, message: OutgoingMessage) -> None:
+        """Send the rest of a message that did not fit into the ring buffer at once."""
+        with self._count_message_time(self._mail):
+            self._mail.wait_until_sent(message, self.step)
 
     def _recv(self, like: Tensor, frm: int | None, tag: int) -> Received:
         mail = self._mail
@@ -479,13 +472,6 @@ class SharedCommunicator(Communicator):
         members = [p for p in range(self.size) if colors[p] == color]
         offset = self._reserve_and_broadcast(self.control_B(len(members)), calls.SPLIT, leader=members[0])
         return self._group(offset, members)
-
-    def open_group(self, members: Sequence[int], share: Callable[[int], int]) -> Communicator:
-        """Create a group without the other ranks' help. ``share`` returns the first member's number on all members."""
-        offset = self._segment.reserve(self.control_B(len(members))) if self.rank == members[0] else 0
-        group = self._group(share(offset), list(members))
-        group.context = self.context
-        return group
 
     def leave(self) -> None:
         """Make the peers that wait for this rank, now or later and in any group, raise `PeerLost`."""

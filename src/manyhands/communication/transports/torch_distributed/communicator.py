@@ -289,12 +289,10 @@ class TorchCommunicator(ExternalCommunicator):
             return Received(self.rank, like)
         on_device = like.to(self._device)
         with self._guard_backend_call("recv", frm):
-            work = self._start_receive(on_device, frm, tag)
+            backend = self._backend
+            work = backend.recv_anysource([on_device], tag) if frm is None else backend.recv([on_device], frm, tag)
         PendingWork(self, "recv", [work], lambda: _copy_back(on_device, like), peer=frm).wait()
         return Received(source_rank(work) if frm is None else frm, like)
-
-    def _start_receive(self, here: Tensor, frm: int | None, tag: int) -> Any:
-        return self._backend.recv_anysource([here], tag) if frm is None else self._backend.recv([here], frm, tag)
 
     def gather_out_of_band(self, value: int, within_s: float) -> list[int]:
         """Gather an integer from every rank through torch.distributed's key-value store, bypassing the collectives."""

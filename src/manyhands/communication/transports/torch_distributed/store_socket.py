@@ -5,31 +5,23 @@ from __future__ import annotations
 import contextlib
 import socket
 import sys
-from collections.abc import Callable
 from typing import Any
 
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 
 
-def confine_store(
-    address: str, port: int, *, reserved: socket.socket | None = None, keep: Callable[[object], None] = lambda _: None
-) -> contextlib.ExitStack:
-    """Bind the stores that this process serves at ``port`` to ``address``, until the result is closed.
-
-    The first takes the ``reserved`` socket, if there is one. ``keep`` gets each store that has opened the port.
-    """
+def confine_store(address: str, port: int) -> contextlib.ExitStack:
+    """Bind the stores that this process serves at ``port`` to ``address``, until the result is closed."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
 
     def open_store(*args: Any, **options: Any) -> Any:
         listener = None
         if options.get("is_master") and options.get("port") == port:
             with contextlib.suppress(OSError):  # the port is taken: torch shares an earlier store, or reports that
-                is_reserved = reserved is not None and reserved.fileno() >= 0
-                listener = reserved if is_reserved else socket.create_server((address, port), family=family)
+                listener = socket.create_server((address, port), family=family)
         if listener is None:
             return dist.TCPStore(*args, **options)
-        keep(store := dist.TCPStore(*args, **options, master_listen_fd=listener.detach()))
-        return store
+        return dist.TCPStore(*args, **options, master_listen_fd=listener.detach())
 
     return patch_torch(sys.modules["torch.distributed.rendezvous"], "TCPStore", lambda _: open_store)
