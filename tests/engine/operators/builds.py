@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from manyhands.engine.operators.bindings import chain, kernels, library
+from manyhands.engine.operators.bindings import kernels, library
 
 #: Compiler flags for what any processor with AVX2 can run: vectors of 16 numbers as for AVX-512, and no intrinsics.
 OTHER_BUILDS = {"16 wide": ("-DW=16",), "portable": ("-mno-avx", "-mno-avx2", "-mno-fma", "-mno-f16c")}
@@ -45,6 +45,6 @@ def use_build(name, config, *patterns):
 
 
 def _forget_library():
-    loaders = kernels._load_library, kernels.load_kernel, kernels.load_timed_kernel, chain._load_functions
+    loaders = kernels._load_library, kernels.load_kernel, kernels.load_timed_kernel
     for cached in (library._search, *loaders):
         cached.cache_clear()

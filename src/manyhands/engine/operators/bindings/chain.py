@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import ctypes
-import functools
 import weakref
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
-from manyhands.engine.operators.bindings import library
 from manyhands.engine.operators.bindings.chain_layers import (
     BatchNormLayer,
     ChainLayer,
@@ -20,7 +17,7 @@ from manyhands.engine.operators.bindings.chain_layers import (
     LinearLayer,
     PoolingLayer,
 )
-from manyhands.engine.operators.bindings.kernels import Pointer, pack, point_to
+from manyhands.engine.operators.bindings.kernels import load_kernel, pack, point_to
 
 #: Kinds of layers, in the order of the native library's own list in `native/chain/chain.cpp`.
 LAYER_KINDS = (
@@ -98,11 +95,12 @@ class NativeChain:
     def __init__(self, layers: Sequence[ChainLayer], shape: tuple[int, int, int], *, trains: bool = True) -> None:
         table = self._table = _TensorTable(trains=trains)
         specs = _encode_layers(layers, table)
-        self._call = _load_functions()
-        self._chain = self._call.new(len(layers), specs, table.encode(), *shape)
+        self._step = load_kernel("mh_chain_step", "lppiiifip", "d")
+        self._forward = load_kernel("mh_chain_forward", "lpipp")
+        self._chain = load_kernel("mh_chain_new", "ippiii", "l")(len(layers), specs, table.encode(), *shape)
         if not self._chain:
             raise ValueError("a convolution is larger than the native kernels take")
-        weakref.finalize(self, self._call.free, self._chain)
+        weakref.finalize(self, load_kernel("mh_chain_free", "l"), self._chain)
 
     def step(
         self,
@@ -125,38 +123,12 @@ class NativeChain:
         Returns None if a target is none of the classes; nothing was written then.
         """
         x, y = point_to(inputs), point_to(target)
-        total: float = self._call.step(self._chain, x, y, samples, loss, by_class, scale, add, drawn)
+        total: float = self._step(self._chain, x, y, samples, loss, by_class, scale, add, drawn)
         return None if total < 0 else total
 
     def forward(self, inputs: Tensor, outputs: Tensor, drawn: DropoutMaskPointers = None) -> None:
         """Run a batch forward into ``outputs``. All tensors must be contiguous."""
-        self._call.forward(self._chain, point_to(inputs), len(inputs), point_to(outputs), drawn)
-
-
-class _ChainFunctions(NamedTuple):
-    new: Callable[..., int | None]
-    free: Callable[[int], None]
-    step: Callable[..., float]
-    forward: Callable[..., None]
-
-
-@functools.cache
-def _load_functions() -> _ChainFunctions:
-    """Load the native chain functions with their argument types, so that a wrong argument raises before the call."""
-    native = library.load()
-    assert native is not None, library.explain_missing()
-    address, number = ctypes.c_void_p, ctypes.c_int
-    signatures = {
-        "new": (address, (number, address, address, number, number, number)),
-        "free": (None, (address,)),
-        "step": (ctypes.c_double, (address, Pointer, Pointer, number, number, number, ctypes.c_float, number, Pointer)),
-        "forward": (None, (address, Pointer, number, Pointer, Pointer)),
-    }
-    functions = {}
-    for name, (result, arguments) in signatures.items():
-        function = functions[name] = native[f"mh_chain_{name}"]
-        function.restype, function.argtypes = result, arguments
-    return _ChainFunctions(**functions)
+        self._forward(self._chain, point_to(inputs), len(inputs), point_to(outputs), drawn)
 
 
 class _TensorTable:
@@ -190,12 +162,12 @@ class _TensorTable:
         self._tensors += tensors
         return len(self._specs) - 1
 
-    def encode(self) -> ctypes.Array[_TensorSpec]:
+    def encode(self) -> bytes:
         """Return the tensor table as a C array for the native library."""
-        return (_TensorSpec * max(1, len(self._specs)))(*self._specs)
+        return b"".join(map(bytes, self._specs))
 
 
-def _encode_layers(layers: Sequence[ChainLayer], table: _TensorTable) -> ctypes.Array[_LayerSpec]:
+def _encode_layers(layers: Sequence[ChainLayer], table: _TensorTable) -> bytes:
     """Encode the layers as a C array for the native library, and add their tensors to ``table``."""
     specs = [
         _LayerSpec(
@@ -206,7 +178,7 @@ def _encode_layers(layers: Sequence[ChainLayer], table: _TensorTable) -> ctypes.
         )
         for layer in reversed(layers)
     ]
-    return (_LayerSpec * len(specs))(*reversed(specs))
+    return b"".join(map(bytes, reversed(specs)))
 
 
 def _encode_options(layer: ChainLayer, table: _TensorTable) -> _LayerOptions:

@@ -67,7 +67,7 @@ kernel_clock = KernelClock()
 def load_kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
     """Return a native function. Types: ``p`` pointer, ``i`` int, ``l`` int64_t, ``f`` float, ``d`` double."""
     native = _load_library()
-    assert native is not None
+    assert native is not None, library.explain_missing()
     function = native[name]
     function.argtypes, function.restype = [_TYPES[letter] for letter in arguments], _TYPES[result]
     return function
