@@ -27,7 +27,7 @@ import functools
 import importlib
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -37,9 +37,10 @@ from torch import Tensor
 from torch.nn.functional import linear
 
 from manyhands.engine.operators.bindings.kernels import is_plain, is_torch_tracing
+from manyhands.engine.operators.recurrence.reference import backward_by_autograd, step_cell
+from manyhands.engine.operators.recurrence.stack import GATES
 from manyhands.errors import BadInput, UnknownName
 
-GATES = {"LSTM": 4, "GRU": 3, "RNN_TANH": 1, "RNN_RELU": 1}
 #: The version that the tests compile with. An older torch brings an older one along, and computes by itself.
 MIN_TRITON_VERSION = (3, 7)
 
@@ -128,24 +129,12 @@ def reference(
     b_hh: Tensor | None,
 ) -> tuple[Tensor, Tensor, Tensor | None]:
     """Compute `run_layer` in plain torch, operation by operation. Unlike cuDNN, this has second derivatives."""
-    h = h0
-    c = c0
+    state = [h0] if c0 is None else [h0, c0]
     outputs = []
     for a in linear(x, w_ih, b_ih).unbind():
-        b = linear(h, w_hh, b_hh)
-        if mode == "LSTM":
-            assert c is not None
-            i, f, g, o = (a + b).chunk(4, 1)
-            c = f.sigmoid() * c + i.sigmoid() * g.tanh()
-            h = o.sigmoid() * c.tanh()
-        elif mode == "GRU":
-            (a_r, a_z, a_n), (b_r, b_z, b_n) = a.chunk(3, 1), b.chunk(3, 1)
-            n = (a_n + (a_r + b_r).sigmoid() * b_n).tanh()
-            h = n + (a_z + b_z).sigmoid() * (h - n)
-        else:
-            h = (a + b).tanh() if mode == "RNN_TANH" else (a + b).relu()
-        outputs.append(h)
-    return torch.stack(outputs), h.clone(), c
+        state = step_cell(mode, a, linear(state[0], w_hh, b_hh), state)
+        outputs.append(state[0])
+    return torch.stack(outputs), state[0].clone(), state[1] if mode == "LSTM" else c0
 
 
 def _check_shapes(mode: str, x: Tensor, h0: Tensor, *others: Tensor | None) -> None:
@@ -197,7 +186,8 @@ class _TritonLayerFunction(torch.autograd.Function):
         needed = ctx.needs_input_grad[2:]
         with torch.autocast(x.device.type, enabled=False):  # as in forward
             if torch.is_grad_enabled() or not supports_tensors(*gradients, w_hh, hs, cs, kept):
-                return None, None, *_backward_by_torch(ctx.mode, inputs, needed, gradients)
+                forward = functools.partial(reference, ctx.mode)
+                return None, None, *backward_by_autograd(forward, inputs, gradients, needed)
             arrays: list[Any] = [None if t is None else _make_aligned(t) for t in (*gradients, w_hh, hs, cs, kept)]
             with _launch_context(x.device):
                 d_from_x, d_from_h, dh0, dc0 = _run_backward(ctx.mode, ctx.launch, *arrays)
@@ -258,21 +248,6 @@ def _run_backward(
     else:
         _load_kernels().backward_all[launch.grid](dy, dh, dc, *states[0], w_hh, *arrays, steps, batch, **launch.options)
     return d_from_x.flatten(0, 1), d_from_h.flatten(0, 1), *states[0]
-
-
-def _backward_by_torch(
-    mode: str, inputs: Sequence[Tensor | None], needed: Sequence[bool], gradients: Sequence[Tensor]
-) -> list[Tensor | None]:
-    """Compute the gradients with autograd, for a backward pass that is itself differentiated, batched or traced."""
-    with torch.enable_grad():
-        # Through views each input gets only its own gradient, even if it is another input or was computed from one.
-        views: list[Any] = [None if t is None else t.view_as(t) for t in inputs]
-        outputs = [t for t in reference(mode, *views) if t is not None]
-    wanted = [view for view, need in zip(views, needed, strict=True) if need]
-    results = iter(
-        torch.autograd.grad(outputs, wanted, gradients[: len(outputs)], create_graph=torch.is_grad_enabled())
-    )
-    return [next(results) if need else None for need in needed]
 
 
 def _allocate_states(first: Tensor, steps: int) -> Tensor:

@@ -126,15 +126,13 @@ class Recurrent(Operator, nn.RNNBase):
             return RecurrentFootprint(stack, method, 4).peak_B(1, recomputes=True)
 
     def suggest_algorithm(self, *inputs: Any) -> str:
-        stack, threads = (
-            (None, 1) if is_torch_tracing() else (infer_stack_shape(self, inputs[0]), torch.get_num_threads())
-        )
+        stack = None if is_torch_tracing() else infer_stack_shape(self, inputs[0])
         if stack is None:
             return TORCH
         # Under a budget the alternative is torch step by step, not its fused kernels.
         is_budgeted = self.memory_B is not None and torch.is_grad_enabled()
         if is_budgeted or is_native_faster(stack, backward=torch.is_grad_enabled()):
-            return choose_native_algorithm(stack, threads)
+            return choose_native_algorithm(stack, torch.get_num_threads())
         return TORCH
 
     def extra_repr(self) -> str:

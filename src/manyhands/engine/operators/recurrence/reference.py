@@ -9,8 +9,9 @@ With a = W x + b and u = U h + b', both split into gates:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -58,3 +59,26 @@ def reference(
             finals.append(state)
         rows = torch.cat(halves, 1)
     return [rows.view(*x.shape[:-1], -1), *map(torch.stack, zip(*finals, strict=True))]
+
+
+def backward_by_autograd(
+    forward: Callable[..., Sequence[Tensor | None]],
+    inputs: Sequence[Tensor | None],
+    doutputs: Sequence[Tensor | None],
+    wanted: Sequence[bool],
+) -> list[Tensor | None]:
+    """Compute the ``wanted`` gradients of ``forward(*inputs)`` by autograd, which can differentiate them again."""
+    with torch.enable_grad():
+        # Views keep inputs apart that are the same tensor, or were computed from each other.
+        views: list[Any] = [None if x is None else x.view_as(x) for x in inputs]
+        outputs: Sequence[Any] = forward(*views)
+    gradients = iter(
+        torch.autograd.grad(
+            [y for y, dy in zip(outputs, doutputs, strict=True) if dy is not None],
+            [x for x, want in zip(views, wanted, strict=True) if want],
+            [dy for dy in doutputs if dy is not None],
+            create_graph=torch.is_grad_enabled(),
+            allow_unused=True,
+        )
+    )
+    return [next(gradients) if want else None for want in wanted]

@@ -22,7 +22,7 @@ from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.engine.operators.bindings.kernels import is_plain
 from manyhands.engine.operators.operator import TORCH
 from manyhands.engine.operators.recurrence.budget import BudgetUsage, SweepMethod
-from manyhands.engine.operators.recurrence.reference import reference
+from manyhands.engine.operators.recurrence.reference import backward_by_autograd, reference
 from manyhands.engine.operators.recurrence.schedule import RecomputationSchedule, TapeAction
 from manyhands.engine.operators.recurrence.stack import StackShape, SweepOperands
 from manyhands.errors import BadInput
@@ -253,29 +253,9 @@ class _ThroughTimeFunction(torch.autograd.Function):
                 "create_graph=True or batched gradients were asked of a recurrent layer with a memory budget. They "
                 "keep every step, so the budget cannot hold. Lift it with recurrent(model, memory=None)."
             )
-        return None, *_backward_by_reference(run.stack, inputs, kept.masks, doutputs, wanted)
+        first = _find_first_weight(run.stack, inputs)
 
+        def forward(*views: Tensor) -> list[Tensor]:
+            return reference(run.stack, views[0], views[1:first], views[first:], kept.masks)
 
-def _backward_by_reference(
-    stack: StackShape,
-    inputs: Sequence[Tensor],
-    masks: Tensor | None,
-    doutputs: Sequence[Tensor | None],
-    wanted: Sequence[bool],
-) -> list[Tensor | None]:
-    """Compute the gradients by autograd, which can differentiate them again."""
-    with torch.enable_grad():
-        # Views keep inputs apart that are the same tensor, or were computed from each other.
-        inputs = [x.view_as(x) for x in inputs]
-        first = _find_first_weight(stack, inputs)
-        outputs = reference(stack, inputs[0], inputs[1:first], inputs[first:], masks)
-    gradients = iter(
-        torch.autograd.grad(
-            [y for y, dy in zip(outputs, doutputs, strict=True) if dy is not None],
-            [x for x, want in zip(inputs, wanted, strict=True) if want],
-            [dy for dy in doutputs if dy is not None],
-            create_graph=torch.is_grad_enabled(),
-            allow_unused=True,
-        )
-    )
-    return [next(gradients) if want else None for want in wanted]
+        return None, *backward_by_autograd(forward, inputs, doutputs, wanted)
