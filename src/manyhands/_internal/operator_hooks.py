@@ -41,9 +41,9 @@ class OperatorHooks:
                         library.impl(name, kernel, self._key_name, with_keyset=True)  # type: ignore[no-untyped-call]
 
     def remove(self) -> None:
-        """Undo that. No other thread may be calling these operators."""
-        library, self._library = self._library, None
-        if library is not None:
+        """Undo that, unless another thread exists, which may be inside a handler."""
+        if self._library is not None and threading.active_count() == 1:
+            library, self._library = self._library, None
             destroy_library(library)
 
     @hide_from_compiler

@@ -157,15 +157,7 @@ class Acceleration:
         """Return what has run natively so far, what has not, and why."""
         if self._follower is None:
             return AccelerationReport(
-                0,
-                {self._obstacle: 0},
-                0,
-                0,
-                {},
-                0,
-                {},
-                obstacle=self._obstacle,
-                translations=dict(cuda_requests.counts),
+                torch_steps={self._obstacle: 0}, obstacle=self._obstacle, translations=dict(cuda_requests.counts)
             )
         return build_report(self._follower.store, self._began, self._ended or ClockReading.take(), self._obstacle)
 

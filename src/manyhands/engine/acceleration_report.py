@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-#: A summary has so many reasons, if each has this share of the time of all steps.
+#: A summary has up to `SHOWN_REASONS` reasons, each with at least `MIN_SHOWN_SHARE` of the time of all steps.
 SHOWN_REASONS, MIN_SHOWN_SHARE = 3, 0.01
 #: A training with less time or fewer steps is too short for an estimate of its gain.
 MIN_TRAINING_S, MIN_STEPS = 1.0, 10
@@ -41,16 +41,16 @@ class AccelerationReport:
     """
 
     #: Backward passes, with their forward passes, of whose calls programs have computed at least half.
-    native_steps: int
+    native_steps: int = 0
     #: Backward passes that torch has computed, counted by reason.
-    torch_steps: dict[str, int]
+    torch_steps: dict[str, int] = field(default_factory=dict)
     #: The number of programs, one for each form of step.
-    programs: int
+    programs: int = 0
     #: The operators of those programs, and how often each of those without a native kernel occurs.
-    operators: int
-    torch_operators: dict[str, int]
-    native_updates: int
-    torch_updates: dict[str, int]
+    operators: int = 0
+    torch_operators: dict[str, int] = field(default_factory=dict)
+    native_updates: int = 0
+    torch_updates: dict[str, int] = field(default_factory=dict)
     #: The native steps that ran as several regions, by the first reason.
     divided_steps: dict[str, int] = field(default_factory=dict)
     #: Calls of a model without gradients.
@@ -88,7 +88,7 @@ class AccelerationReport:
     def from_dict(fields: Mapping[str, Any]) -> AccelerationReport:
         """Return the report whose JSON has these fields. Counts that it lacks are zero."""
         reasons = tuple(CostlyReason(**x) for x in fields.get("reasons", ()))
-        return dataclasses.replace(AccelerationReport(0, {}, 0, 0, {}, 0, {}), **{**fields, "reasons": reasons})
+        return AccelerationReport(**{**fields, "reasons": reasons})
 
     @property
     def steps(self) -> int:

@@ -22,9 +22,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.autograd import gradient_hooks
 from manyhands._internal.torch_compat.modes import TorchDispatchMode
-from manyhands._internal.torch_compat.modules import BUFFER_TABLE, own_buffers
+from manyhands._internal.torch_compat.modules import BUFFER_TABLE, has_call_hooks, own_buffers
 from manyhands._internal.torch_compat.trees import tree_leaves
-from manyhands.engine.chain.lowering import has_hooks
 from manyhands.engine.engine import ForwardWithLoss
 from manyhands.engine.operators.common.user_code import find_user_method
 from manyhands.tasks.data.loaders import random_state
@@ -76,7 +75,7 @@ def find_model_problem(model: nn.Module) -> str:
         if isinstance(module, nn.RNNBase) and module.dropout and module.num_layers > 1:
             # cuDNN replaces that buffer in the first eager call after the generator's state was set (RNN.cpp).
             return f"{name} with dropout keeps its random state in a buffer that cuDNN may free while a graph uses it"
-        if has_hooks(module) or any(gradient_hooks(p) for p in module.parameters(recurse=False)):
+        if has_call_hooks(module) or any(gradient_hooks(p) for p in module.parameters(recurse=False)):
             return f"{name} has hooks, which a CUDA graph would not call"
     return ""
 

@@ -22,13 +22,7 @@ from manyhands._internal.probe import probe
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.autograd import gradient_hooks, post_accumulate_hooks
 from manyhands._internal.torch_compat.layers import BatchNormBase
-from manyhands._internal.torch_compat.modules import (
-    backward_hooks,
-    backward_pre_hooks,
-    forward_hooks,
-    forward_pre_hooks,
-    has_global_module_hooks,
-)
+from manyhands._internal.torch_compat.modules import has_call_hooks, has_global_module_hooks
 from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.engine.chain.torch_functions import HANDLERS, UnsupportedModel, UnsupportedUserCode
 from manyhands.engine.operators.bindings.chain_layers import (
@@ -217,7 +211,7 @@ def check_modules(model: nn.Module) -> None:
             raise UnsupportedModel(f"{type(module).__name__} looks at all workers' samples")
         if isinstance(module, Operator) and module.algorithm != AUTO:
             raise UnsupportedModel(f"{type(module).__name__} was given the algorithm {module.algorithm}")
-        if has_hooks(module):
+        if has_call_hooks(module):
             raise UnsupportedModel(f"{type(module).__name__} has hooks")
     for name, p in model.named_parameters():
         if has_gradient_hooks(p):
@@ -228,12 +222,9 @@ def check_modules(model: nn.Module) -> None:
 
 def changes_layout_alone(module: nn.Module) -> bool:
     """Return whether ``module`` only changes the memory layout for torch's kernels, so native layers can skip it."""
-    return getattr(module, "changes_layout_alone", False) and not find_user_method(module) and not has_hooks(module)
-
-
-def has_hooks(module: nn.Module) -> bool:
-    """Return whether hooks are registered on ``module``."""
-    return any(hooks(module) for hooks in (forward_hooks, forward_pre_hooks, backward_hooks, backward_pre_hooks))
+    return (
+        getattr(module, "changes_layout_alone", False) and not find_user_method(module) and not has_call_hooks(module)
+    )
 
 
 def has_gradient_hooks(parameter: Tensor) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -50,9 +49,3 @@ hooks = OperatorHooks(
         for x in (torch.mm, torch.bmm, torch.addmm, torch.baddbmm)
     }
 )
-
-
-def reset() -> None:
-    """Remove the hooks, unless another thread may be in one."""
-    if threading.active_count() == 1:
-        hooks.remove()

@@ -49,8 +49,7 @@ _state = _State()
 def reset() -> None:
     """Forget what the script has made."""
     _State.has_half = False
-    if threading.active_count() == 1:
-        _hooks.remove()
+    _hooks.remove()
 
 
 def note_dtype(dtype: Any) -> None:

@@ -367,7 +367,7 @@ def translate_cuda() -> contextlib.ExitStack:
             for reset in (
                 devices.reset,
                 precision.reset,
-                kernels.reset,
+                kernels.hooks.remove,
                 generators.own.clear,
                 cuda_requests.counts.clear,
             ):

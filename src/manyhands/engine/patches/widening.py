@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -39,8 +38,8 @@ def use_widening() -> Iterator[None]:
         with half_precision.allow_widening(_hooks.register), patch_torch(torch.autocast, "__enter__", _wrap_entry):
             yield
     finally:
-        # Another thread might be inside one of these kernels. If they stay, they pass all calls on.
-        if threading.active_count() == 1 and not any(map(half_precision.is_widened, half_precision.HALF_DTYPES)):
+        # If the kernels stay, as they do while other threads exist, they pass all calls on.
+        if not any(map(half_precision.is_widened, half_precision.HALF_DTYPES)):
             _hooks.remove()
 
 

@@ -13,11 +13,10 @@ The time is that of one batch, without the wait until the batch is full.
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -54,6 +53,8 @@ MAX_CONFIRMATION_S = 5.0
 class InferenceSetting(JsonRecord):
     """An inference batch size and choice of layer algorithms, with the measured latency and accuracy."""
 
+    _json_keys = (..., "samples_per_s")
+
     batch_size: int
     tuning: TuningResult
     median_s: float
@@ -66,10 +67,6 @@ class InferenceSetting(JsonRecord):
         """The throughput."""
         return self.batch_size / self.median_s
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the fields as JSON-compatible values."""
-        return dataclasses.asdict(self) | {"tuning": self.tuning.as_dict(), "samples_per_s": self.samples_per_s}
-
 
 @dataclass(frozen=True)
 class DeadlineResult(JsonRecord):
@@ -77,6 +74,8 @@ class DeadlineResult(JsonRecord):
 
     If none meets the deadline, ``best`` is the nearest, and ``missing`` explains the shortfall.
     """
+
+    _json_keys = ("algorithms", ...)
 
     deadline_s: float
     best: InferenceSetting
@@ -89,11 +88,6 @@ class DeadlineResult(JsonRecord):
     def algorithms(self) -> dict[str, str]:
         """The chosen algorithm by layer name, in the form that `replace` accepts."""
         return self.best.tuning.algorithms
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the fields as JSON-compatible values."""
-        settings = {"best": self.best.as_dict(), "tried": [setting.as_dict() for setting in self.tried]}
-        return {"algorithms": self.algorithms, **vars(self), **settings}
 
 
 def meet_deadline(
@@ -191,30 +185,23 @@ def _count_samples(inputs: Sequence[Any]) -> int:
     return sizes.pop()
 
 
+@dataclass(eq=False)
 class _SettingEvaluator:
     """Measures the latency and accuracy of batch sizes and layer algorithms on copies of a model."""
 
-    def __init__(
-        self,
-        model: nn.Module,
-        inputs: Sequence[Any],
-        limit_B: int | None,
-        accuracy: Callable[[nn.Module], float] | None,
-        fresh: bool,
-    ) -> None:
-        self._model = model
-        self._inputs = inputs
-        self._limit_B = limit_B
-        self._measure_accuracy = accuracy
-        self._fresh = fresh
-        self._accuracies: dict[frozenset[tuple[str, str]], float] = {}
+    model: nn.Module
+    inputs: Sequence[Any]
+    limit_B: int | None
+    measure_accuracy: Callable[[nn.Module], float] | None
+    fresh: bool
+    _accuracies: dict[frozenset[tuple[str, str]], float] = field(default_factory=dict)
 
     def evaluate(self, batch_size: int, allowed_loss: float | None, deadline_s: float) -> InferenceSetting:
-        measurements = LayerMeasurements(self._copy_model({}), self._slice_batch(batch_size), fresh=self._fresh)
+        measurements = LayerMeasurements(self._copy_model({}), self._slice_batch(batch_size), fresh=self.fresh)
         if batch_size == 1:
             _check_one_sample(measurements)
         tuning = (
-            measurements.choose(self._limit_B)
+            measurements.choose(self.limit_B)
             if allowed_loss is None
             else self._tune_within_loss(measurements, allowed_loss)
         )
@@ -237,12 +224,12 @@ class _SettingEvaluator:
         )
 
     def _slice_batch(self, size: int) -> Any:
-        return tree_map_only(Tensor, lambda x: x[:size].clone(), self._inputs)
+        return tree_map_only(Tensor, lambda x: x[:size].clone(), self.inputs)
 
     def _tune_within_loss(self, measurements: LayerMeasurements, allowed_loss: float) -> TuningResult:
         allowed = set(measurements.calls)
         while True:
-            tuning = measurements.choose(self._limit_B, allowed)
+            tuning = measurements.choose(self.limit_B, allowed)
             used = _get_approximate_layers(tuning)
             if self.compute_accuracy_loss(used) <= allowed_loss:
                 return tuning
@@ -254,15 +241,15 @@ class _SettingEvaluator:
 
     def get_accuracy(self, algorithms: Mapping[str, str]) -> float | None:
         key = frozenset(algorithms.items())
-        if self._measure_accuracy is not None and key not in self._accuracies:
-            accuracy = self._accuracies[key] = float(self._measure_accuracy(self._copy_model(algorithms)))
+        if self.measure_accuracy is not None and key not in self._accuracies:
+            accuracy = self._accuracies[key] = float(self.measure_accuracy(self._copy_model(algorithms)))
             if not 0 <= accuracy <= 1:
                 raise BadInput(f"the function accuracy returned {accuracy}; it must return a number from 0 to 1.")
         return self._accuracies.get(key)
 
     def _copy_model(self, algorithms: Mapping[str, str]) -> nn.Module:
         """Return a new copy of the model with these algorithms; a model may keep state of the last batch's size."""
-        set_algorithms(model := restore(copy_model(self._model)).eval(), algorithms)
+        set_algorithms(model := restore(copy_model(self.model)).eval(), algorithms)
         return model
 
 

@@ -6,7 +6,6 @@ algorithm counts with the memory that it is seen to take.
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -60,6 +59,8 @@ class TunedLayer:
 class TuningResult(JsonRecord):
     """The algorithms chosen for a model's layers. Its times cover these layers only."""
 
+    _json_keys = ("algorithms", "chosen", "by_torch", ...)
+
     layers: Sequence[TunedLayer]
     backward: bool
     threads: int
@@ -83,14 +84,6 @@ class TuningResult(JsonRecord):
     def by_torch(self) -> AlgorithmCost:
         """The cost of all layers with torch's algorithms."""
         return _sum_costs([layer.costs[TORCH] for layer in self.layers])
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the fields as JSON-compatible values."""
-        table = dataclasses.asdict(self)
-        for layer in table["layers"]:
-            layer["costs"] = {name: cost._asdict() for name, cost in layer["costs"].items()}
-        totals = {"chosen": self.chosen._asdict(), "by_torch": self.by_torch._asdict()}
-        return {"algorithms": self.algorithms, **totals, **table}
 
 
 class TooLittleWorkspace(BadInput):
