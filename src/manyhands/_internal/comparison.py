@@ -23,10 +23,10 @@ COARSE = 0.1
 NEGLIGIBLE_GRADIENT = 1e-5
 #: A value below this may be the difference of two ordinary ones, such as a mean of normalized values.
 NEGLIGIBLE_VALUE = 1e-5
-#: Near a minimum, a gradient is a small sum of large terms. It may then differ by so many times what torch's own does
-#: when the parameters change by a few roundings.
+#: Near a minimum, a gradient is a small sum of large terms. It may then differ by this multiple of what torch's
+#: own does when the parameters change by a few roundings.
 NOISE_FACTOR = 4
-#: About so many elements are subtracted at once.
+#: The approximate number of elements that are subtracted at once.
 MAX_SUBTRACTED = 2**20
 
 

@@ -26,9 +26,9 @@ from manyhands.communication.hosts import describe_host, name_hosts
 
 #: What we advise where gradients take too long to send. docs/results.md has the measurements.
 SLOW_LINK_STRATEGY = "local(every=8, overlap=True, compress='int8')"
-#: The steps after the first so many are timed, and then the later half each time that their number has doubled.
+#: The steps after `WARM_UP_STEPS` are timed, and then the later half each time that their number has doubled.
 WARM_UP_STEPS, MAX_TIMED_STEPS = 4, 512
-#: The first verdict needs steps of so many seconds. A step that is so many times as busy as the median does not count.
+#: The first verdict needs `MIN_TIMED_S` of steps. One that is `OUTLIER_FACTOR` times as busy as the median is left out.
 MIN_TIMED_S, OUTLIER_FACTOR = 0.5, 1.5
 #: A smaller estimated gain may be none.
 MIN_GAIN = 1.25

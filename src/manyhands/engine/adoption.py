@@ -49,7 +49,7 @@ from manyhands.engine.tape.match.log import find_kind_obstacle
 from manyhands.engine.tape.policy.ledger import NATIVE, ReplayStatistics, TimeAccount
 from manyhands.engine.tape.replay.step_policy import FASTEST
 
-#: So many modules of one class are followed although they have no parameters but those of known ones.
+#: The most modules of one class that are followed although they have no parameters but those of known ones.
 MAX_WRAPPERS = 16
 _open: weakref.WeakSet[Adopter] = weakref.WeakSet()
 

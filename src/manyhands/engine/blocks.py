@@ -38,8 +38,8 @@ from manyhands.engine.tape.policy.decisions import MAX_REMEMBERED
 MAX_BLOCK_B = 2**25
 #: A follower keeps a limited number of programs, and a block needs one for each region and batch size.
 BLOCKS_PER_FOLLOWER = 8
-#: Torch computes so many batches of one size in each evaluation, since a short one would not earn its recordings. The
-#: count starts anew each time, so a resumed run reports the same bits.
+#: The number of batches of one size that torch computes in each evaluation, since a short one would not earn its
+#: recordings. The count starts anew each time, so a resumed run reports the same bits.
 TORCH_EVALUATIONS = 8
 
 #: For each started model, what `stop_blocks` closes.

@@ -7,9 +7,9 @@ anew in every step, as by `strom`; the fraction that may be sent then falls to `
 
 - Coding: a word of 4 bytes per entry, or two bits for every value of the vector, whichever is shorter. So a payload
   never exceeds n/4 + 8 bytes.
-- ``clip_every``: after so many steps the residual is clipped to ±``clip``·τ, so that old gradients do not disturb later
-  steps. That *breaks* conservation; the state keeps the removed magnitude as ``clipped``.
-- ``shake``: every so many steps (0: never) the threshold is τ/3, to send values that never reach τ.
+- Every ``clip_every`` steps the residual is clipped to ±``clip``·τ, so that old gradients do not disturb later steps.
+  That *breaks* conservation; the state keeps the removed magnitude as ``clipped``.
+- Every ``shake`` steps (0: never) the threshold is τ/3, to send values that never reach τ.
 
 Payload: min(4k, n/4) + 8 bytes for k entries.
 Guarantee: an approximation; what was sent, the residual and what was clipped add up to the gradients.

@@ -40,7 +40,7 @@ def choose_threshold(x: NDArray[Any], share: float = 1.0) -> float:
     """Choose the threshold that minimizes the compression error while sending at most the fraction ``share`` of the
     values; return 0 if all values are zero.
 
-    More values reach it only if so many are nearly equal to the largest. Values that are not finite do not count, so
+    More values reach it only if they are all nearly equal to the largest. Values that are not finite do not count, so
     that a run which diverges ends at its next loss, and not at a payload that seems damaged.
 
     >>> choose_threshold(np.array([4.0, -4.0, 0.1, 0.1])), choose_threshold(np.array([4.0, -3.0, 3.0, 3.0]), share=0.25)

@@ -42,7 +42,7 @@ _FAST_BATCH_SIZES = range(2, 9)
 _MIN_FEATURES = 256
 _MIN_WEIGHTS = 2**19
 _MIN_WEIGHTS_WITH_BACKWARD = 2**21
-#: From so many weights, and multiply-adds for each thread, Intel's matrix unit saves more than the call's Python takes.
+#: The fewest weights, and multiply-adds for each thread, at which Intel's matrix unit saves more than its call costs.
 _MIN_MATRIX_UNIT_WEIGHTS, _MIN_MATRIX_UNIT_WORK = 2**16, 2**24
 
 

@@ -38,9 +38,9 @@ from manyhands.engine.tape.follow.follower import Follower
 
 log = logging.getLogger(__name__)
 
-#: Code is compiled after so many steps in a row, or calls outside a step, in which no program has run.
+#: The number of steps in a row, or calls outside a step, without a program after which code is compiled.
 MAX_VAIN_STEPS = 32
-#: An update calls its helpers for each parameter. Between replayed steps, so many of such calls count as one step.
+#: An update calls its helpers for each parameter. This is how many calls between replayed steps count as one step.
 CALLS_PER_UPDATE = 256
 #: Only the compiler has most operators for these, so code that gets them is compiled at once.
 _COMPILED_DTYPES = torch.uint16, torch.uint32, torch.uint64

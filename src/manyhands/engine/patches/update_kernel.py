@@ -27,7 +27,7 @@ ParamGroup = Mapping[str, Any]
 MAX_OPTIONS = 8
 #: The position of a tensor that a parameter does not have.
 ABSENT = -1
-#: An update of up to so many values takes its square roots from torch's library, whose last bit may differ. That costs
+#: The most values of an update that takes its square roots from torch's library, whose last bit may differ. That costs
 #: microseconds, and a small model whose steps stay in torch, as under an adaptive solver, then has torch's very bits.
 MAX_TORCH_ROOTS = 4096
 

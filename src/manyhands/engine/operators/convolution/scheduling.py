@@ -19,7 +19,7 @@ TRANSFORM_CYCLES = 3.0
 MOVE_CYCLES = 4.0
 #: The fraction of the peak that a product reaches, by the vectors in its panel.
 PANEL_EFFICIENCY = {1: 0.7, 2: 0.9, 3: 0.92, 4: 0.92}
-#: Loading and storing a sum takes as long as so many of its terms.
+#: The time to load and store a sum, in units of the time of one of its terms.
 SUM_OVERHEAD = 3
 #: Floats in the transformed tiles of a box, and in the filters that a job keeps: they share the L2 cache.
 TILE_FLOATS = 80_000
@@ -38,7 +38,7 @@ MAX_PIXELS = 1024
 IMAGE_TILES = {(3, 1): (2, 4), (5, 1): (2,), (3, 2): (4,)}
 SEQUENCE_TILES = {2: (5,), 3: (4,), 4: (3,), 5: (2,)}
 MAX_FILTER_POINTS = 36
-#: So many parts have to need the same transformed filters before they share those, of at most so many floats.
+#: Transformed filters are shared if `MIN_SHARING_PARTS` parts need the same ones, of at most `MAX_SHARED_FLOATS`.
 MIN_SHARING_PARTS, MAX_SHARED_FLOATS = 4, 2**20
 #: Cycles for one vector that another core has written.
 SHARED_CYCLES = 2.0

@@ -32,7 +32,7 @@ TILE_ROWS = 4
 MIN_STEP_WORK, MIN_CALL_WORK = 2**15, 2**19
 #: Hidden units that a thread needs to fill the tiles of the product.
 MIN_UNITS_PER_THREAD = 32
-#: With so many hidden units for each of a thread's samples, both ways to share a layer were about equally fast.
+#: The hidden units for each of a thread's samples at which both ways to share a layer were about equally fast.
 BREAK_EVEN_UNITS_PER_ROW = 64
 
 

@@ -52,7 +52,7 @@ _ARITHMETIC = frozenset({Tensor.add_, Tensor.mul_, Tensor.item})
 _EXPORTS = frozenset({"numpy", "__array__", "__dlpack__", "data_ptr", "untyped_storage", "storage"})
 #: Seconds that a deferred call and each of its elements save, and that any other call and each computation cost.
 CALL_GAIN_S, ELEMENT_GAIN_S, CALL_LOSS_S, COMPUTATION_LOSS_S = 1e-6, 1e-10, 1e-6, 2e-5
-#: The gain is judged after so many steps.
+#: The number of steps after which the gain is judged.
 TRIAL_STEPS = 4
 MAX_EDGES, MAX_PROGRAMS = 50_000, 8
 

@@ -34,7 +34,7 @@ _UNSEEN_FUNCTIONS = "eval", "exec", "globals", "__import__", "compile"
 _UNSEEN_TYPES = torch.ScriptFunction, torch.ScriptMethod, torch.jit.ScriptModule, np.ndarray, memoryview
 #: Python calls these without naming them.
 _IMPLICIT_NAMES = "init", "call", "enter", "exit", "iter", "next", "getitem", "setitem", "getattr"
-#: More objects than so many are not followed.
+#: The most objects that are followed.
 MAX_OBJECTS = 100_000
 
 
