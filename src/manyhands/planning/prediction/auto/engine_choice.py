@@ -14,9 +14,9 @@ import torch
 from torch import nn
 
 from manyhands._internal.probe import preserve_generators, probe
+from manyhands._internal.torch_compat.modules import has_call_hooks
 from manyhands.engine import engines
 from manyhands.engine.blocks import has_compiled_module
-from manyhands.engine.chain.lowering import has_hooks
 from manyhands.engine.chain.speedup import estimate_chain_gain
 from manyhands.engine.chain.torch_functions import UnsupportedModel
 from manyhands.engine.native import NativeEngine, lower_step
@@ -108,7 +108,7 @@ def skips_user_code(engine: str, task: Task, model: nn.Module) -> bool:
     """
     if engine != "graph":
         return False
-    is_users = any(find_user_method(module) or has_hooks(module) for module in model.modules())
+    is_users = any(find_user_method(module) or has_call_hooks(module) for module in model.modules())
     return is_users or isinstance(losses.build(task.loss), UserLoss)
 
 

@@ -24,8 +24,17 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands._internal.torch_compat.storages import storage_id
-from manyhands.communication.background import BackgroundRunner, VirtualWork
-from manyhands.communication.communicator import DONE, Board, Communicator, Lock, OneSidedWindow, Received, Work
+from manyhands.communication.background import BackgroundRunner
+from manyhands.communication.communicator import (
+    DONE,
+    Board,
+    Communicator,
+    DeferredWork,
+    Lock,
+    OneSidedWindow,
+    Received,
+    Work,
+)
 from manyhands.communication.reduction import check_veto
 from manyhands.communication.transports import SIMULATED
 from manyhands.communication.transports.common.events import CommOperation
@@ -111,7 +120,7 @@ class FoldedCommunicator(Communicator, BackgroundRunner):
             self.counters.communicate_s += float(left_s[0])
             self.elapse(left_s, "background exchange")
 
-        return VirtualWork(catch_up)
+        return DeferredWork(catch_up)
 
     def is_common(self, x: Tensor) -> bool:
         return any(storage_id(x) == storage_id(memory) for memory in self._common)
