@@ -10,7 +10,7 @@ from torch import nn
 from manyhands.communication.topology import Mesh, split_evenly
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.parallel.interfaces import Batch
-from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
+from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.training.plan import parse_strategy
 

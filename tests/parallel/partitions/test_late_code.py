@@ -1,4 +1,4 @@
-"""Code that no dry run has reached gets a warning if it makes a partitioned model differ from the whole one."""
+"""Code that no trace has reached gets a warning if it makes a partitioned model differ from the whole one."""
 
 import pytest
 import torch

@@ -15,7 +15,7 @@ import manyhands as mh
 from manyhands.api import outline_plan
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.partitions.cut import CutOptions, Workload
 from manyhands.parallel.partitions.pipeline.cut import PipelineCut
 from manyhands.parallel.partitions.pipeline.splitting.replay import build_replay_stages
@@ -233,7 +233,7 @@ def test_meta_model_is_split_like_the_real_one():
         cut = PipelineCut(CutOptions(Synchronous(), mesh, pipeline=text))
         outlines = list(cut.outline_ranks(model, workload, [0, 1]))
         found.append([text, *([name for name, _ in outline.model.named_parameters()] for outline in outlines)])
-        cut.divide(model, workload, DryRunCommunicator.from_mesh(mesh, 0))
+        cut.divide(model, workload, MockCommunicator.from_mesh(mesh, 0))
         assert {p.device.type for p in model.parameters()} == {device}
     assert found[0] == found[1]
     assert "embedding.weight" in set(found[0][2]) - set(found[0][1])  # the last stage owns the tied table
@@ -432,7 +432,7 @@ def test_untraceable_body_is_split_by_replaying():
     assert "cut='body.layers." in plan.pipeline
 
 
-def test_path_that_the_dry_run_did_not_take_raises():
+def test_path_that_the_trace_did_not_take_raises():
     with pytest.raises(BadInput, match=r"a stage uses a result of a \(in sum\), which another stage has"):
         train_small(SkipsLater(), "gpipe(cut='c')", last_target=99.0)
 

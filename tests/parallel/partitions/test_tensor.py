@@ -1,4 +1,4 @@
-"""Tensor-parallel layers equal the original layers, and the dry run finds partitions that do not fit."""
+"""Tensor-parallel layers equal the original layers, and tracing finds partitions that do not fit."""
 
 import copy
 from itertools import pairwise
@@ -20,9 +20,9 @@ from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput, UnknownName, WorkerFailed
 from manyhands.parallel.interfaces import Block
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
-from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.partitions.tensor.modules import partition_modules
+from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
 from manyhands.parallel.partitions.tensor.random_streams import use_rank_local_rng
 from manyhands.parallel.partitions.tensor.rules import TensorRule, match_patterns, parse_rules
 from manyhands.parallel.partitions.tensor.sequence import flatten_sequential
@@ -564,7 +564,7 @@ def test_heads_rule_without_split_projections_is_rejected():
         (nn.ModuleDict({"a": CustomAttention(False)}), "a=heads"),
     ):
         with pytest.raises(BadInput, match="none of the layers in it is split"):
-            partition_modules(model, match_patterns(model, parse_rules(rule)), DryRunCommunicator(0, 2))
+            partition_modules(model, match_patterns(model, parse_rules(rule)), MockCommunicator(0, 2))
 
 
 def test_replica_start_keeps_rank_local_dropout_streams():

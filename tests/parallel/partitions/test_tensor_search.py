@@ -18,7 +18,7 @@ from manyhands.communication.transports.threads import ThreadsWorld
 from manyhands.engine.tape.follow.single_calls import products
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.parallel.partitions.cut import Workload
-from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
+from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
 from manyhands.tasks.data.loading import as_dataset
 from manyhands.tasks.models.factory import copy_to_meta
 from manyhands.training.plan.partitioning import build_cut

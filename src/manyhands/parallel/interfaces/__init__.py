@@ -1,6 +1,6 @@
 """The interfaces between model partitioning and synchronization; start with `strategy` and `replica`.
 
-The `parallelism` package decides how the model is partitioned, and creates a `Replica`. A `Strategy` decides when
+The `partitions` package decides how the model is partitioned, and creates a `Replica`. A `Strategy` decides when
 replicas are synchronized: it takes a replica and a communicator, and creates a `Worker`. Neither imports the other.
 """
 

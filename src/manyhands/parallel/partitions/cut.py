@@ -5,12 +5,12 @@ part, and estimates each rank's memory and traffic. Code outside this package ne
 
 A new partition is one class in one file, named as ``my_pkg.module:Name`` or registered in:
 
-    `parallelism.tensor.schemes`    for a plan's ``tensor``
+    `partitions.tensor.schemes`     for a plan's ``tensor``
     `Strategy.cut`                  for a strategy whose updates are part of the partition, such as PipeDream
 
 Only `Cut.divide` has to be implemented; the other methods have defaults based on it.
 
-A dry run counts bytes with the code that will send them.
+Traffic is estimated by running the code that will send it, with a `MockCommunicator`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from manyhands.communication.topology import Mesh, split_evenly
 from manyhands.errors import Problem
 from manyhands.parallel.interfaces import Block, PlanContext, Strategy
 from manyhands.parallel.partitions.common.inspection import find_batch_norms
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.tasks.data.dataset import Dataset
 
@@ -99,7 +99,7 @@ class LocalPartition:
 
 
 class RankOutline(NamedTuple):
-    """A dry-run preview of one rank: its part of a copy of the model, and the bytes it would send in a step."""
+    """A preview of one rank: its part of a copy of the model, and the bytes it would send in a step."""
 
     rank: int
     model: nn.Module  # has only this rank's parameters
@@ -224,7 +224,7 @@ class Cut(ABC):
         """Yield the model part that each given rank would hold and the bytes it would send; the model is unchanged."""
         sent_B: dict[int, list[int]] = {}  # for each position along `axis`, the payload of each stage
         for rank in ranks:
-            comm = DryRunCommunicator.from_mesh(self.asked.mesh, rank)
+            comm = MockCommunicator.from_mesh(self.asked.mesh, rank)
             position = comm.get_axis_group(frozenset({self.axis})).rank
             if position not in sent_B:
                 sent_B[position] = self.estimate_stage_traffic_B(model, workload, comm)
@@ -232,7 +232,7 @@ class Cut(ABC):
             division = self.divide(part, workload, comm)
             yield RankOutline(rank, part, division, sum(sent_B[position][stage] for stage in division.stages))
 
-    def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: DryRunCommunicator) -> list[int]:
+    def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: MockCommunicator) -> list[int]:
         """Estimate the bytes that each stage sends in a step, by extrapolating from two small batches.
 
         Traffic grows linearly with the samples. Both batch sizes are multiples of the number of ranks, so that no share
@@ -263,7 +263,7 @@ def make_whole_tensor_problem(what: str) -> Problem:
     )
 
 
-def _measure_stage_traffic_B(stages: Sequence[nn.Module], inputs: Any, comm: DryRunCommunicator) -> list[int]:
+def _measure_stage_traffic_B(stages: Sequence[nn.Module], inputs: Any, comm: MockCommunicator) -> list[int]:
     """Measure the bytes that each stage sends in its own collectives and to its neighbors, forward and backward."""
     stages_B = []
     value = inputs

@@ -12,7 +12,7 @@ from torch import nn
 from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.parallel.interfaces import Block
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.partitions.cut import Cut, LocalPartition, Workload
 from manyhands.parallel.replica.data_replica import DataReplica
 
@@ -52,5 +52,5 @@ class DataParallelCut(Cut):
     def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         return super().build_stages(model, workload, comm) if self.is_partitioned else [model]
 
-    def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: DryRunCommunicator) -> list[int]:
+    def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: MockCommunicator) -> list[int]:
         return super().estimate_stage_traffic_B(model, workload, comm) if self.is_partitioned else [0]

@@ -60,7 +60,7 @@ class FlatModel:
     - ``l2``: factor of the L2 penalty, which is added to gradients and not to the loss
     - ``sparse``: tables with sparse gradients become separate flat buffers if the optimizer allows it (see
       `sparse_tables`)
-    - ``blocks``: the model's tensors that are partitioned along a mesh axis, see `parallelism.tensor`
+    - ``blocks``: the model's tensors that are partitioned along a mesh axis, see `partitions.tensor`
     - ``divided``: axes of the mesh along which ranks have no parameter in common
 
     Collective: every worker starts with rank 0's parameters and buffers.

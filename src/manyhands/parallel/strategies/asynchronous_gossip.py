@@ -77,7 +77,7 @@ class AsynchronousGossip(GraphStrategy):
         return Traffic() if size == 1 else Traffic(2 * numel * itemsize, 2, every=self.every)
 
     def problems(self, setting: PlanContext) -> list[Problem]:
-        """Check that the graph exists for so many workers, and that neighbors can reach each other's memory."""
+        """Check that the graph exists for the plan's workers, and that neighbors can reach each other's memory."""
         problems = super().problems(setting)
         if setting.shares_memory or setting.one_sided or setting.workers == 1:
             return problems

@@ -74,7 +74,7 @@ class CommunicationPattern:
     def updates_during_passes(self) -> bool:
         """Whether the partitioned model updates its parameters during forward and backward.
 
-        Nothing is then left to exchange or to update afterwards. See `parallelism.cut_strategies`.
+        Nothing is then left to exchange or to update afterwards. See `partitions.cut_strategies`.
         """
         return self._communicates_with(Partners.STAGES, Partners.NODES)
 

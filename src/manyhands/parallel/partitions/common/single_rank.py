@@ -1,4 +1,4 @@
-"""A mock communicator for dry runs of a partitioned model in one process, before any worker starts."""
+"""A mock communicator with which one process tries out a partitioned model, before any worker starts."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from torch import Tensor
 from manyhands.communication.communicator import DONE, Communicator, Received, Work
 from manyhands.communication.topology import Mesh
 
-_DRY_RUN_LOCK = threading.Lock()
+_PROBE_LOCK = threading.Lock()
 
 
-class DryRunCommunicator(Communicator):
+class MockCommunicator(Communicator):
     """A mock communicator without peers: every operation returns at once, with no data from other ranks."""
 
     transport = "dry run"
 
     @classmethod
-    def from_mesh(cls, mesh: Mesh, rank: int) -> DryRunCommunicator:
+    def from_mesh(cls, mesh: Mesh, rank: int) -> MockCommunicator:
         """Create the communicator of one ``rank`` of a ``mesh``."""
         comm = cls(rank, mesh.size)
         comm.mesh = mesh
@@ -33,7 +33,7 @@ class DryRunCommunicator(Communicator):
         for axis, position in self.mesh.coordinates(self.rank).items():
             if axis in axes:
                 index = index * self.mesh[axis] + position
-        group = DryRunCommunicator(index, submesh.size)
+        group = MockCommunicator(index, submesh.size)
         group.context = self.context
         group.mesh = submesh
         return group
@@ -63,18 +63,18 @@ class DryRunCommunicator(Communicator):
         return Received(self.rank if frm is None else frm, like)
 
     def _split(self, color: int) -> Communicator:
-        return DryRunCommunicator(self.rank, self.size)
+        return MockCommunicator(self.rank, self.size)
 
     def _alone(self) -> Communicator:
-        return DryRunCommunicator(0, 1)
+        return MockCommunicator(0, 1)
 
 
 @contextlib.contextmanager
 def use_process_alone(comm: Communicator) -> Iterator[None]:
-    """Keep workers that are threads from computing meanwhile, since a dry run resets their generator. Collective."""
+    """Keep workers that are threads from computing meanwhile, since a probe resets their generator. Collective."""
     with comm.count_as("control"):
         comm.barrier()
-    with _DRY_RUN_LOCK:
+    with _PROBE_LOCK:
         yield
     with comm.count_as("control"):
         comm.barrier()

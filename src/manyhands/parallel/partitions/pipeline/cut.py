@@ -26,9 +26,8 @@ from manyhands.errors import BadInput, Problem
 from manyhands.parallel.interfaces import PlanContext, slice_samples
 from manyhands.parallel.partitions.common.inspection import find_batch_norms
 from manyhands.parallel.partitions.common.shapes_only import allow_meta_parameters, has_meta_parameters
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator, use_process_alone
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator, use_process_alone
 from manyhands.parallel.partitions.cut import LocalPartition, ReplicaFactory, Workload
-from manyhands.parallel.partitions.pipeline.dry_run import verify_operators, verify_stages
 from manyhands.parallel.partitions.pipeline.options import (
     DEFAULT_MICRO_BATCHES_PER_RANK,
     PipelineOptions,
@@ -45,10 +44,11 @@ from manyhands.parallel.partitions.pipeline.splitting.sequential import (
 )
 from manyhands.parallel.partitions.pipeline.splitting.stages import PipelineStages
 from manyhands.parallel.partitions.pipeline.tied_weights import TiedWeights, find_loans
+from manyhands.parallel.partitions.pipeline.verification import verify_operators, verify_stages
 from manyhands.parallel.partitions.tensor.cut import TensorParallelCut
 from manyhands.parallel.replica.passes import get_model_arguments
 
-_REPLAY_SAMPLES = 2  # in a dry run: the fewest that BatchNorm accepts
+_REPLAY_SAMPLES = 2  # of a traced batch: the fewest that BatchNorm accepts
 
 
 @keep_old_names(makes_replica="replica_factory", pipelining="pipeline_options")
@@ -97,7 +97,7 @@ class PipelineCut(TensorParallelCut):
         return super().find_problems(setting)
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        """Choose stage boundaries, unless the plan names them, and dry-run the stages."""
+        """Choose stage boundaries, unless the plan names them, and verify the stages."""
         ranks = self.asked.mesh["pipeline"]
         micro_batches = self.micro_batches
         resolved = super().fit(model, workload, notes)
@@ -269,7 +269,7 @@ class PipelineCut(TensorParallelCut):
 
     @functools.cached_property
     def _layouts(self) -> dict[Any, ReplayLayout]:
-        """The layouts found so far, so that the outlines of all ranks need the dry runs only once."""
+        """The layouts found so far, so that the outlines of all ranks trace the model only once."""
         return {}
 
     def _get_layout(self, model: nn.Module, workload: Workload) -> ReplayLayout:
@@ -289,7 +289,7 @@ class PipelineCut(TensorParallelCut):
             return [copied]
         return split_into_stages(copied, self.pipeline_options.cut or ()).stages
 
-    def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: DryRunCommunicator) -> list[int]:
+    def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: MockCommunicator) -> list[int]:
         """Estimate the bytes that each stage sends in a step; stages that replay are measured on one micro-batch."""
         if not self._replays(model, workload):
             return super().estimate_stage_traffic_B(model, workload, comm)
@@ -334,5 +334,5 @@ def _measure_replay_traffic_B(
 
 
 def _get_sample_inputs(workload: Workload) -> Any:
-    """Return the inputs of up to four training samples, for dry runs of the pipeline stages."""
+    """Return the inputs of up to four training samples, on which the pipeline stages are verified."""
     return workload.inputs(min(len(workload.train), workload.batch_size, 4))

@@ -1,6 +1,6 @@
 """Warns when a stage leaves a tensor for later code in a place that other workers cannot see.
 
-The dry run avoids such boundaries, but it sees only a few samples. A module that appends an auxiliary loss to a list in
+The planner avoids such boundaries, but it sees only a few samples. A module that appends an auxiliary loss to a list in
 some batches would lose that loss unnoticed, since the last stage finds the list empty. So after each forward pass, this
 looks into the attributes, arguments and globals of the user's modules.
 """
@@ -21,7 +21,7 @@ from manyhands.parallel.partitions.pipeline.split_backward import sort_children_
 
 log = logging.getLogger(__name__)
 
-#: So many of a container's newest items are searched, and so many containers deep. Both bound the time for a long log.
+#: The search covers a container's newest `_ITEMS` items, `_DEPTH` containers deep. Both bound the time for a long log.
 _ITEMS, _DEPTH = 16, 3
 _STANDARD_ATTRIBUTES = frozenset(vars(nn.Module()))
 _SKIPPED = (type(None), int, float, str, nn.Module, ModuleType, FunctionType, type, logging.Logger)

@@ -45,7 +45,7 @@ from manyhands.parallel.replica.backward import backward, backward_from
 from manyhands.tasks.models.loss_counts import LossWeightFn, compute_loss_weight, make_loss_weight_fn
 
 _ACTION_NAMES = {"F": "forward", "B": "backward", "I": "backward (inputs)", "W": "backward (weights)"}
-#: So many forward passes ask for their inputs ahead, each of which takes memory.
+#: The number of forward passes that ask for their inputs ahead, each of which takes memory.
 PREFETCHED = 3
 _NULL_CONTEXT = contextlib.nullcontext()
 

@@ -15,7 +15,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.engine.blocks import stop_blocks
 from manyhands.errors import Problem
 from manyhands.parallel.interfaces import PlanContext
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.partitions.cut import Cut, LocalPartition, RankOutline, Workload
 from manyhands.parallel.partitions.sharded.replica import ShardedReplica
 from manyhands.parallel.partitions.sharded.units import ShardUnits, find_shard_units
@@ -84,7 +84,7 @@ class ShardCut(Cut):
 
     def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
         for rank in ranks:
-            comm = DryRunCommunicator.from_mesh(self.asked.mesh, rank)
+            comm = MockCommunicator.from_mesh(self.asked.mesh, rank)
             part = copy_model(model)
             optimizer = optimizers.build(workload.optimizer, part)
             loss = losses.build(workload.loss)

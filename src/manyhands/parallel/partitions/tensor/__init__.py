@@ -1,11 +1,11 @@
 """Tensor parallelism: partitions the neurons of layers along the tensor axis (network parallelism).
 
-Start with `cut.TensorParallelCut`; `dry_run` chooses the layers, and `modules` replaces them.
+Start with `cut.TensorParallelCut`; `planner` chooses the layers, and `modules` replaces them.
 
 A plan's ``tensor`` is rules, auto, or one of `schemes` with its options. A scheme partitions a whole network at once,
 instead of module by module. To add one, write a function ``(model, group, inputs, **options)`` in a file of its own and
 add a line here. It partitions the model in place and returns a `modules.PartitionedModules`, or raises `BadInput`;
-``inputs`` are a batch of one sample. A scheme that does more than partition layers is a class; see `parallelism.cut`.
+``inputs`` are a batch of one sample. A scheme that does more than partition layers is a class; see `partitions.cut`.
 """
 
 import re

@@ -24,7 +24,7 @@ from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import WorkerFailed
 from manyhands.parallel.interfaces import Block
 from manyhands.parallel.partitions.common.inspection import find_batch_norms
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.partitions.tensor.modules import partition_modules
 from manyhands.parallel.partitions.tensor.rules import TensorRule
 
@@ -69,10 +69,10 @@ def matches_whole_model(
                 module.training = False
             train = functools.partial(_run_rank, trained, arguments, rules, training=True)
             with contextlib.suppress(Exception):  # a model that fails here, or differs from itself, proves nothing
-                if _is_match(train(DryRunCommunicator(0, 1)), train(DryRunCommunicator(0, 1)), tolerance):
+                if _is_match(train(MockCommunicator(0, 1)), train(MockCommunicator(0, 1)), tolerance):
                     passes.append(train)
         for run in passes:
-            expected = run(DryRunCommunicator(0, 1))
+            expected = run(MockCommunicator(0, 1))
             try:
                 ranks = SimulatedWorld(size).run(run)
             except WorkerFailed:

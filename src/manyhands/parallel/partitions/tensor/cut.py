@@ -17,7 +17,7 @@ from manyhands.parallel.interfaces import Block, PlanContext
 from manyhands.parallel.partitions.cut import LocalPartition, Workload
 from manyhands.parallel.partitions.data_parallel import DataParallelCut
 from manyhands.parallel.partitions.tensor import check_scheme_exists, parse_scheme
-from manyhands.parallel.partitions.tensor.dry_run import DRY_RUN_SAMPLES, TensorPartition, plan_tensor_partition
+from manyhands.parallel.partitions.tensor.planner import TRACE_SAMPLES, TensorPartition, plan_tensor_partition
 from manyhands.parallel.partitions.tensor.replica import NativeShardReplica
 from manyhands.parallel.replica.passes import get_model_arguments
 
@@ -60,7 +60,7 @@ class TensorParallelCut(DataParallelCut):
         return problems
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        """Dry-run the partitioned model, and record the layers that ``auto`` leaves whole because of their outputs."""
+        """Verify the partitioned model, and record the layers that ``auto`` leaves whole because of their outputs."""
         size = self.asked.mesh["tensor"]
         if size == 1:
             return {}
@@ -87,7 +87,7 @@ class TensorParallelCut(DataParallelCut):
     ) -> TensorPartition:
         is_by_rules = parse_scheme(self.asked.tensor) is None
         per_pass = -(-self.replica_batch_size(workload) // self.micro_batches)
-        samples = min(DRY_RUN_SAMPLES, per_pass) if is_by_rules else 1
+        samples = min(TRACE_SAMPLES, per_pass) if is_by_rules else 1
         inputs, *extra = get_model_arguments(*workload.train.rows(torch.arange(samples)), workload.loss)
         return plan_tensor_partition(
             model, self.asked.tensor, size, inputs, check_outputs=check_outputs, extra_arguments=tuple(extra)

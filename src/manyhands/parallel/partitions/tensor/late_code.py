@@ -1,4 +1,4 @@
-"""Warns when code that the dry run has not reached may mix the features that ``auto`` has split.
+"""Warns when code that tracing has not reached may mix the features that ``auto`` has split.
 
 Such code, as a penalty that begins after a warm-up, computes on one rank's features alone. No shape shows that, and the
 next all-reduce makes the ranks agree on the wrong result. So every forward pass follows the shards through the smallest
@@ -35,7 +35,7 @@ _HARMLESS |= {"rdiv", "rpow", "and", "or", "invert"}
 
 @dataclass(frozen=True)
 class VerifiedCode:
-    """Where the dry run has seen shards, and found each use of them right."""
+    """Where tracing has seen shards, and found each use of them right."""
 
     #: The layers that return shards.
     producers: tuple[str, ...] = ()

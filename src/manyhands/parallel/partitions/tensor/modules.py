@@ -34,7 +34,7 @@ from manyhands.parallel.partitions.tensor.adaptation import adapt_module
 from manyhands.parallel.partitions.tensor.layers import BATCH_NORMS, CONVOLUTIONS
 from manyhands.parallel.partitions.tensor.random_streams import use_rank_local_rng
 from manyhands.parallel.partitions.tensor.rules import NUM_HEADS_ATTRIBUTES, DetectedRule, TensorRule
-from manyhands.parallel.partitions.tensor.trace import DryRunError, record_forward
+from manyhands.parallel.partitions.tensor.trace import TraceError, record_forward
 
 
 @dataclass
@@ -129,7 +129,7 @@ def find_output_dim(module: nn.Module) -> int | None:
         try:
             with probe(module) as twin:
                 calls, outputs, _ = record_forward(twin, (x,))
-        except DryRunError:
+        except TraceError:
             continue
         steps = [call for call in calls if call.name not in ("view", UNSAFE_VIEW)]
         product = ["addmm"] if "bias" in parameters else ["mm"]

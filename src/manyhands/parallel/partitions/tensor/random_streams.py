@@ -23,7 +23,7 @@ from manyhands._internal.torch_compat.modes import (
 )
 from manyhands.communication.communicator import Communicator
 from manyhands.parallel.interfaces import RANK_RNG_BUFFER
-from manyhands.parallel.partitions.tensor.trace import LAYER, DryRunError, ForwardTrace
+from manyhands.parallel.partitions.tensor.trace import LAYER, ForwardTrace, TraceError
 
 #: The paths of two layers; a module's own stream is active from the end of the first to the start of the second.
 LayerSpan = tuple[str, str]
@@ -37,7 +37,7 @@ _GENERATOR_LOCK = threading.Lock()  # for ranks that are threads of one process
 def find_sharded_draws(whole: ForwardTrace, local: ForwardTrace) -> dict[str, list[LayerSpan]]:
     """Return the modules that draw random numbers for shards: those whose draws have other shapes than in ``whole``.
 
-    A module that also draws for whole tensors gets the spans in which it works on shards. Raises `DryRunError` if its
+    A module that also draws for whole tensors gets the spans in which it works on shards. Raises `TraceError` if its
     draws cannot be told apart in this way.
     """
     shapes: dict[str, list[tuple[int, ...]]] = {}
@@ -60,7 +60,7 @@ def find_sharded_draws(whole: ForwardTrace, local: ForwardTrace) -> dict[str, li
         start = next((k for k in range(i, -1, -1) if not draws.get(k)), i)
         stop = next((k for k in range(i, len(events)) if not draws.get(k)), i)
         if not all(events[k].name == LAYER and path in events[k].modules for k in (start, stop)):
-            raise DryRunError(path, ValueError("it draws random numbers for split and for whole tensors in a row"))
+            raise TraceError(path, ValueError("it draws random numbers for split and for whole tensors in a row"))
         if (span := (events[start].module, events[stop].module)) not in spans:
             spans.append(span)
     return result

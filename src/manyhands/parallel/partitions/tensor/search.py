@@ -35,7 +35,7 @@ from manyhands.parallel.partitions.tensor.modules import find_output_dim
 from manyhands.parallel.partitions.tensor.rules import DetectedRule, TensorRule
 from manyhands.parallel.partitions.tensor.trace import LAYER, ForwardTrace, TracedCall, TracedTensor
 
-#: From this many words or outputs on, a layer is worth a collective of its own. Tables of positions are mostly smaller.
+#: The fewest words or outputs that make a layer worth a collective of its own. Tables of positions are mostly smaller.
 MIN_LONE_FEATURES = 4096
 
 

@@ -86,7 +86,7 @@ class ForwardTrace(NamedTuple):
     kept: dict[TracedTensor, str]  # tensors that modules keep, with the attributes' paths
 
 
-class DryRunError(Exception):
+class TraceError(Exception):
     """A forward pass has failed in the module ``path``."""
 
     def __init__(self, path: str, error: Exception) -> None:
@@ -107,7 +107,7 @@ def has_values(tensor: Tensor) -> bool:
 def record_forward(
     model: nn.Module, arguments: tuple[Any, ...], layers: Collection[str] = (), observe: CallObserver | None = None
 ) -> ForwardTrace:
-    """Record ``model(*arguments)`` in training mode; raise `DryRunError` if it fails. ``model`` is a probe.
+    """Record ``model(*arguments)`` in training mode; raise `TraceError` if it fails. ``model`` is a probe.
 
     The modules whose paths are in ``layers`` become single calls.
     """
@@ -125,7 +125,7 @@ def record_forward(
                     outputs = model(*arguments)
                 hooks.call()
         except Exception as e:
-            raise DryRunError(recorder.modules[-1], e) from e
+            raise TraceError(recorder.modules[-1], e) from e
         kept = {
             recorder.look_up(x): f"{path}.{name}".lstrip(".")
             for path, module in model.named_modules()

@@ -19,18 +19,18 @@ from torch import Tensor, nn
 from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.autograd_collectives import compute_shard_lengths
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.partitions.tensor.flow import MOVES, RESHAPES
 from manyhands.parallel.partitions.tensor.modules import partition_modules
 from manyhands.parallel.partitions.tensor.rules import DetectedRule, TensorRule
 from manyhands.parallel.partitions.tensor.search import RuleGroup
 from manyhands.parallel.partitions.tensor.trace import (
     LAYER,
-    DryRunError,
     ForwardTrace,
     TensorOrigin,
     TracedCall,
     TracedTensor,
+    TraceError,
     record_forward,
 )
 
@@ -77,11 +77,11 @@ def verify_groups(
             for rank in (0, size - 1) if any(group.units % size for group in active) else (0,):
                 comparison = _TraceComparison(whole, active, rank, size)
                 with probe(model) as part:
-                    partition_modules(part, merge_rules(adapted), DryRunCommunicator(rank, size))
+                    partition_modules(part, merge_rules(adapted), MockCommunicator(rank, size))
                     traces.append(record_forward(part, arguments, layers, comparison))
                     comparison.finish()
             break
-        except DryRunError as e:
+        except TraceError as e:
             kind = kinds[comparison.find_culprit()]
             errors.setdefault(kind, e.error.partition("\n")[0])
             chosen[kind] = next(attempts[kind], ())
@@ -168,10 +168,10 @@ class _TraceComparison:
         return self._replay(expected, result)
 
     def finish(self) -> None:
-        """Raise `DryRunError` if calls are missing."""
+        """Raise `TraceError` if calls are missing."""
         if self._position < len(self._expected):
             missing = self._expected[self._position]
-            raise DryRunError(missing.module, ValueError(f"it does not call {missing.name}, unlike the whole model"))
+            raise TraceError(missing.module, ValueError(f"it does not call {missing.name}, unlike the whole model"))
 
     def find_culprit(self) -> RuleGroup:
         """Return the group that the failing call belongs to, or else the last one that ran."""

@@ -6,7 +6,7 @@ SOSP, arXiv 1806.03377, section 3.3. With p stages, w_k those of stage k and u_t
     stashing        w_k(t+1) = u_t(w_k(t), ∇_k f(w_1(t − p + 1), w_2(t − p + 2), …, w_p(t)))
     vertical sync   w_k(t+1) = u_t(w_k(t), ∇_k f(w_1(t − p + 1), w_2(t − p + 1), …, w_p(t − p + 1)))
 
-It is in ``parallelism`` because the update is part of the partition. The schedule is in `scheduling.pipedream`.
+It is in ``partitions`` because the update is part of the partition. The schedule is in `scheduling.pipedream`.
 """
 
 from __future__ import annotations

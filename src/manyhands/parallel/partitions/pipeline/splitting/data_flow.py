@@ -1,4 +1,4 @@
-"""Records a model's data flow in a dry run: its parts, what each costs, and what would have to cross each boundary.
+"""Records a model's data flow on a sample: its parts, what each costs, and what would have to cross each boundary.
 
 A *part* begins with the call of a whole module (see `transcript`), and includes the code up to the next one. For
 a module that is only *read*, such as a head whose weight the forward normalizes, it begins with the first use of its
@@ -75,7 +75,7 @@ class ValueSpan:
 
 @dataclass
 class DataFlow:
-    """What a dry run has shown of a model's forward. Parameters and buffers go by their first name."""
+    """What tracing has shown of a model's forward. Parameters and buffers go by their first name."""
 
     parts: list[ForwardPart] = field(default_factory=list)
     values: list[ValueSpan] = field(default_factory=list)

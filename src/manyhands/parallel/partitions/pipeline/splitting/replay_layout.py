@@ -59,7 +59,7 @@ class ReplayLayout:
 
 
 class ReplayPlanner:
-    """Plans the stages of ``model`` from dry runs on ``arguments``, each of which it makes only once."""
+    """Plans the stages of ``model`` from traces on ``arguments``, each of which it records only once."""
 
     def __init__(self, model: nn.Module, arguments: tuple[object, ...], *, returns_loss: bool) -> None:
         self._model = model
@@ -91,7 +91,7 @@ class ReplayPlanner:
     ) -> list[str]:
         """Return the modules at which stages should begin to minimize the slowest stage's estimated time.
 
-        ``scale``: how many times larger a micro-batch is than the dry run's. ``allows_ties``: stages may share
+        ``scale``: how many times larger a micro-batch is than the traced one. ``allows_ties``: stages may share
         trainable parameters. ``refines``: blocks may be opened for the sake of balance.
         """
         opened = self._open_enough(stages, allows_ties=allows_ties, refines=refines)

@@ -104,7 +104,7 @@ class _AbsentObject:
 class StructureCodec:
     """Converts nested results to JSON and back; callbacks convert the tensors and other objects in them.
 
-    It rebuilds only classes that it has encoded before, in a dry run, so a message cannot make it import anything.
+    It rebuilds only classes that it has encoded before, while tracing, so a message cannot make it import anything.
     """
 
     def __init__(self) -> None:

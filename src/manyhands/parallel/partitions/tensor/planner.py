@@ -1,4 +1,4 @@
-"""Decides how to partition a model along the tensor axis, by dry runs in one process.
+"""Decides how to partition a model along the tensor axis, by tracing it and its shards in one process.
 
 All-reduces and gathers have their real shapes, so a partition that does not fit fails here. ``auto`` records the whole
 model (`trace`), finds rules in its data flow (`search`) and verifies them (`verification`), all from shapes alone.
@@ -24,7 +24,7 @@ from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.errors import BadInput
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.partitions.tensor import check_scheme_exists, parse_scheme, schemes
 from manyhands.parallel.partitions.tensor.comparison import matches_whole_model
 from manyhands.parallel.partitions.tensor.late_code import VerifiedCode, collect_verified_code, watch_shards
@@ -44,15 +44,15 @@ from manyhands.parallel.partitions.tensor.rules import (
 )
 from manyhands.parallel.partitions.tensor.search import RuleGroup, find_layers, find_rule_groups
 from manyhands.parallel.partitions.tensor.trace import (
-    DryRunError,
     ForwardTrace,
+    TraceError,
     has_values,
     record_forward,
 )
 from manyhands.parallel.partitions.tensor.verification import merge_rules, verify_groups
 
 #: Models often skip code for a single sample, such as a penalty on the covariance of features.
-DRY_RUN_SAMPLES = 2
+TRACE_SAMPLES = 2
 
 #: A function that partitions a model in place, for one rank of a group.
 PartitionFunction = Callable[[nn.Module, Communicator], PartitionedModules]
@@ -60,7 +60,7 @@ PartitionFunction = Callable[[nn.Module, Communicator], PartitionedModules]
 
 @dataclass(frozen=True)
 class TensorPartition:
-    """A way to partition a model along the tensor axis that has passed a dry run."""
+    """A way to partition a model along the tensor axis that has been verified."""
 
     rules: dict[str, TensorRule]  # empty if a scheme partitions the network
     sharded_dropouts: list[str]  # the modules that draw random numbers for a shard
@@ -121,7 +121,7 @@ def plan_tensor_partition(
     """Decide how to partition ``model`` among ``size`` ranks; the model is not changed, and may be on the meta device.
 
     - ``tensor``: the plan's option (None: auto)
-    - ``inputs``: a small batch; see `DRY_RUN_SAMPLES`
+    - ``inputs``: a small batch; see `TRACE_SAMPLES`
     - ``check_outputs``: also run all ranks' parts together and compare their results with the whole model's, if it has
       values (`comparison`); this takes the memory of another model
     - ``extra_arguments``: what the model takes after the inputs, such as the target for its own loss
@@ -131,7 +131,7 @@ def plan_tensor_partition(
     scheme = parse_scheme(tensor)
     check_scheme_exists(scheme)
     if scheme is not None:
-        return dry_run_scheme(
+        return verify_scheme(
             model, functools.partial(_partition_by_scheme, scheme, inputs), size, inputs, text=str(scheme)
         )
     text = (tensor or "auto").strip()
@@ -171,7 +171,7 @@ def plan_tensor_partition(
             )
         try:
             spans = find_sharded_draws(whole, local)
-        except DryRunError as e:
+        except TraceError as e:
             if not (inside := [g.path for g in groups if any(call.module == e.path for call in g.calls)]):
                 raise
             return plan_without(inside, "its random draws for split and for whole tensors cannot be told apart")
@@ -191,7 +191,7 @@ def plan_tensor_partition(
             return plan_without(wrong, "splitting it changes the outputs or gradients")
     partition_fn = functools.partial(_partition_by_rules, rules)
     with probe(model) as part:
-        changes = partition_fn(part, DryRunCommunicator(0, size)).done
+        changes = partition_fn(part, MockCommunicator(0, size)).done
     verified = collect_verified_code(model, groups)
     return TensorPartition(rules, list(spans), changes, partition_fn, left_whole, text, spans, drawing, verified)
 
@@ -215,10 +215,10 @@ def _apply_overrides(
 
 @contextlib.contextmanager
 def _reject_failure(model: nn.Module, text: str, problem: str, advise: Callable[[str], str]) -> Iterator[None]:
-    """Re-raise a `DryRunError` as `BadInput`, with the advice for the module that failed."""
+    """Re-raise a `TraceError` as `BadInput`, with the advice for the module that failed."""
     try:
         yield
-    except DryRunError as e:
+    except TraceError as e:
         where = e.path or type(model).__name__
         raise BadInput(f"tensor={text}: {problem}: {where} raised {e.error}. {advise(e.path)}".strip()) from None
 
@@ -235,14 +235,14 @@ def _record_ranks(
     whole: ForwardTrace,
     layers: Collection[str] = (),
 ) -> ForwardTrace:
-    """Dry-run a partition as the last and the first rank, and return the latter's trace; may raise `DryRunError`."""
+    """Trace a partition as the last and the first rank, and return the latter's trace; may raise `TraceError`."""
     for rank in (size - 1, 0):
         with probe(model) as part:
-            partition_fn(part, DryRunCommunicator(rank, size))
+            partition_fn(part, MockCommunicator(rank, size))
             local = record_forward(part, arguments, layers)
         actual, expected = ([x.shape for x in trace.outputs] for trace in (local, whole))
         if actual != expected:
-            raise DryRunError("", ValueError(f"its outputs have the shapes {actual}, and {expected} when it is whole"))
+            raise TraceError("", ValueError(f"its outputs have the shapes {actual}, and {expected} when it is whole"))
     return local
 
 
@@ -258,10 +258,10 @@ def _partition_by_scheme(scheme: ParsedCall, inputs: Any, model: nn.Module, grou
     return result
 
 
-def dry_run_scheme(
+def verify_scheme(
     model: nn.Module, partition_fn: PartitionFunction, size: int, inputs: Any, *, text: str, same_rng: bool = True
 ) -> TensorPartition:
-    """Check a function that partitions a whole network by a dry run, and return the resulting `TensorPartition`.
+    """Check a function that partitions a whole network by tracing, and return the resulting `TensorPartition`.
     ``text`` is the plan's ``tensor`` option, for error messages.
 
     ``partition_fn`` itself rejects what it cannot partition. If the result fails, `BadInput` names the module.
@@ -273,7 +273,7 @@ def dry_run_scheme(
         local = _record_ranks(model, partition_fn, size, (inputs,), whole)
         dropouts = list(find_sharded_draws(whole, local)) if same_rng else []
     with probe(model) as part:
-        changes = partition_fn(part, DryRunCommunicator(0, size)).done
+        changes = partition_fn(part, MockCommunicator(0, size)).done
     return TensorPartition(
         {}, dropouts, changes, partition_fn, drawing=_list_drawing_modules(whole) if same_rng else ()
     )

@@ -1,4 +1,4 @@
-"""The dry run rejects stages that would train differently, and leaves the model unchanged."""
+"""Verification rejects stages that would train differently, and leaves the model unchanged."""
 
 import copy
 import random
@@ -11,13 +11,13 @@ from torch.nn import functional as F
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.parallel.partitions.pipeline import schedules
-from manyhands.parallel.partitions.pipeline.dry_run import verify_stages
 from manyhands.parallel.partitions.pipeline.splitting.replay import Handover
 from manyhands.parallel.partitions.pipeline.splitting.sequential import (
     find_split_points,
     has_plain_stages,
     split_into_stages,
 )
+from manyhands.parallel.partitions.pipeline.verification import verify_stages
 from tests.parallel.partitions.test_pipeline_stages import split
 
 

@@ -116,7 +116,7 @@ def _reject_stale_attributes(
 ) -> None:
     """Raise `BadInput` if a stage that replays reads one of the attributes in ``changes`` that only others change.
 
-    Comparing results cannot show that, because the stages of a dry run share one model, and workers do not.
+    Comparing results cannot show that, because the stages here share one model, and workers do not.
     """
     for stage, first_module in zip(split.stages, split.first_modules, strict=True) if changes else ():
         with probe((model, stage)) as (twin, twin_stage), torch.no_grad(), allow_meta_parameters(twin):
