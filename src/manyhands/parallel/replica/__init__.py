@@ -1,4 +1,4 @@
 """One worker's copy of the model: flat buffers, gradients, precision and optimizer updates.
 
-Start with `data_replica`, which implements `interfaces.Replica` on top of `passes` and `flat_model`.
+Start with `data_replica`, which implements `interfaces.Replica` on top of `flat_model`.
 """

@@ -30,13 +30,6 @@ def split_into_buckets(
     return buckets
 
 
-def count_buckets(pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]], bucket_B: int = BUCKET_B) -> int:
-    """Return the number of buckets into which gradients are split for communication; 1 if all fit into one."""
-    if sum(piece.grad.nbytes for piece in pieces) <= bucket_B:
-        return 1
-    return len(split_into_buckets(pieces, spans, bucket_B))
-
-
 class BucketNotifier:
     """Calls a hook during the backward pass whenever all gradients of the next bucket have been computed."""
 

@@ -34,17 +34,30 @@ from manyhands.engine import engines
 from manyhands.engine.engine import ForwardWithLoss
 from manyhands.engine.operators.common.user_code import find_user_method
 from manyhands.errors import BadInput
-from manyhands.parallel.interfaces import BUCKET_B, Batch, Block, GradientReadyHook, Piece, StateSlice, find_buffer_refs
+from manyhands.parallel.interfaces import (
+    BUCKET_B,
+    Batch,
+    Block,
+    GradientReadyHook,
+    Piece,
+    StateSlice,
+    find_buffer_refs,
+    slice_samples,
+)
 from manyhands.parallel.interfaces.guard import LossScale
 from manyhands.parallel.replica import views
-from manyhands.parallel.replica.buckets import BucketNotifier, count_buckets, split_into_buckets
+from manyhands.parallel.replica.buckets import BucketNotifier, split_into_buckets
+from manyhands.parallel.replica.flat_model import FlatModel
 from manyhands.parallel.replica.flex16 import Flex16
 from manyhands.parallel.replica.parameter_usage import ParameterUsage
-from manyhands.parallel.replica.passes import ModelWithLoss
+from manyhands.parallel.replica.passes import LastPassHook, check_loss_is_summed, get_model_arguments
+from manyhands.parallel.replica.precision import AUTOCAST
 from manyhands.parallel.replica.sparse_tables import take_gradient
 from manyhands.parallel.replica.verified_step import VerifiedStep
-from manyhands.tasks.models.loss_counts import is_user_loss
-from manyhands.tasks.models.loss_terms import UserLoss
+from manyhands.parallel.replica.whole_batch import WholeBatch
+from manyhands.tasks.models.labeled_logits import LabeledLogits
+from manyhands.tasks.models.loss_counts import compute_loss_weight, is_user_loss, make_loss_weight_fn
+from manyhands.tasks.models.loss_terms import LossTerms, UserLoss, get_model_loss
 
 if TYPE_CHECKING:
     from manyhands.engine.blocks import NativeBlocks
@@ -59,7 +72,7 @@ _NOTHING = contextlib.nullcontext()
 
 
 @keep_old_names(parameters_stay="has_fixed_storage", announcing="begin_buckets")
-class DataReplica(ModelWithLoss):
+class DataReplica(FlatModel):
     """The standard implementation of `interfaces.Replica`, which documents its methods.
 
     - ``shares``: number of shares of a batch, by which a loss that is a sum is scaled (default: the mesh's data axis)
@@ -76,6 +89,10 @@ class DataReplica(ModelWithLoss):
     #: Whether a lone eager worker on a GPU may copy its gradients into the flat buffers after backward (see
     #: `views.collect_gradients`). It is not inherited, since a subclass may read the flat gradients during its passes.
     supports_collected_gradients = True
+    #: The minimum size of a micro-batch: 2 if the model cannot normalize a single sample.
+    min_micro_batch_size = 1
+    #: Calls a language model so that it skips the positions without a label.
+    labeled_logits: LabeledLogits | None = None
     _native_blocks: NativeBlocks | None = None
 
     def __init_subclass__(cls) -> None:
@@ -105,18 +122,26 @@ class DataReplica(ModelWithLoss):
         super().__init__(
             model,
             optimizer,
-            loss,
             comm,
-            micro_batches=micro_batches,
-            precision=precision,
-            shares=shares,
-            in_step=in_step,
             # Rounding weights in shared memory would hide overflows from the other workers.
             common=common and self._format is None,
+            l2=float(getattr(loss, "l2", 0.0)),
             sparse=sparse,
             blocks=blocks,
             divided=divided,
         )
+        self.loss = loss
+        self._micro_batches = micro_batches
+        self._shares = comm.mesh["data"] if shares is None else shares
+        self._counter = make_loss_weight_fn(loss, model)
+        #: The terms of a loss that names them.
+        self.terms = loss.terms if isinstance(loss, UserLoss) else LossTerms(self._counter)
+        self._whole_batch = WholeBatch(model, comm, micro_batches=micro_batches, in_step=in_step)
+        self._autocast: Callable[[], Any] = contextlib.nullcontext
+        if precision in AUTOCAST:
+            device = next((p.device.type for p in model.parameters()), "cpu")
+            self._autocast = functools.partial(torch.autocast, device, dtype=AUTOCAST[precision])
+        self._callable_model: Callable[..., Any] = model
         self.clip = clip
         #: Computes the whole model's outputs, if all ranks of a replica call it with the same inputs.
         self.inference_model: nn.Module = model
@@ -136,12 +161,14 @@ class DataReplica(ModelWithLoss):
         collects = one_pass and not self._tables and self._format is None and self.pieces[0].flat.is_cuda
         self._dense_views = [(p, grad) for p, grad in self._views if grad is not None]
         self._always_collects = collects
+        self._is_collecting = False  # whether this step's gradients are outside the flat buffers during backward
         self._wrapped_forward: ForwardWithLoss | None = None
         self._engine: VerifiedStep | None = None
         self._follower: Follower | None = None
         is_small = sum(piece.flat.numel() for piece in self.pieces) <= MAX_FLAT_NORM_ELEMENTS
         self._is_small_native = engine == "native" and is_small and not self._tables
-        # Torch's calls cost more while a follower watches. A user's count may depend on the forward pass.
+        # Whether the loss's weight is computed before the forward pass, since torch's calls cost more while a follower
+        # watches. A user's count may depend on the forward pass.
         self._counts_first = engine == "native" and not (
             loss is None or isinstance(loss, UserLoss) or is_user_loss(loss)
         )
@@ -176,7 +203,9 @@ class DataReplica(ModelWithLoss):
 
     @property
     def runs(self) -> int:
-        return count_buckets(self.pieces, self.spans, self._bucket_B)
+        if sum(piece.grad.nbytes for piece in self.pieces) <= self._bucket_B:
+            return 1
+        return len(split_into_buckets(self.pieces, self.spans, self._bucket_B))
 
     @functools.cached_property
     def buckets(self) -> dict[tuple[int, int, int], list[Tensor]]:
@@ -303,7 +332,99 @@ class DataReplica(ModelWithLoss):
         norm: Tensor = torch.linalg.vector_norm(parts[0] if len(parts) == 1 else torch.cat(parts))
         return norm
 
+    def coded(self, compressor: Compressor, layout: VectorLayout, encoded: float, decoded: float) -> None:
+        """Do nothing: only a simulation has to account for the time of compression."""
+
+    # -- forward and backward passes in eager PyTorch, whole or in micro-batches ---------------------------------------
+
+    def _run_passes(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:
+        if batch.count == 0:
+            return torch.zeros(()), 1.0 if self._is_loss_summed() else 0.0
+        if self._micro_batches > 1:
+            return self._run_micro_batches(batch, last_pass)
+        early_count = self._compute_loss_weight(batch.inputs, batch.target, batch.count) if self._counts_first else None
+        result = self._forward(batch.inputs, batch.target)
+        if isinstance(result, Tensor):
+            count = (
+                self._compute_loss_weight(batch.inputs, batch.target, batch.count)
+                if early_count is None
+                else early_count
+            )
+            objective = _zero_if_weightless(result, count)
+            loss = objective.detach()
+        else:
+            total, counted = result
+            count = 1.0 if counted is None else self._whole_batch.count(float(counted))
+            objective = self._scale_summed_loss(total) if counted is None else total / (count or 1.0)
+            loss = total.detach() / (count or 1.0)
+        self._whole_batch.weight = count
+        if not self._whole_batch.is_used:  # otherwise gradients would be sent between the exchanges within backward
+            last_pass(loss, count)
+        self._backward(objective)
+        return loss, count
+
+    def _compute_loss_weight(self, inputs: Any, target: Any, samples: int) -> float:
+        """Return the weight of these samples' mean loss when it is averaged with other workers or micro-batches."""
+        return compute_loss_weight(self._counter, inputs, target, samples)
+
+    def _compute_total_loss(self, result: Any, inputs: Any, target: Any, samples: int) -> tuple[Tensor, float]:
+        """Convert what the loss function returned into a sum over the samples; return that sum and its item count."""
+        if isinstance(result, Tensor):
+            weight = self._compute_loss_weight(inputs, target, samples)
+            return _zero_if_weightless(result, weight) * weight, weight
+        total, counted = result
+        if counted is None:
+            check_loss_is_summed(self.loss)
+        return total, float(samples if counted is None else counted)
+
+    def _count_passes(self, batch: Batch) -> int:
+        """Return the number of micro-batches for a batch. `min_micro_batch_size` is ignored if workers exchange
+        activations, since their numbers of exchanges must match.
+        """
+        return min(
+            self._micro_batches,
+            max(batch.count // (1 if self._whole_batch.exchanges else self.min_micro_batch_size), 1),
+        )
+
+    def _run_micro_batches(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:
+        """Run forward and backward on (nearly) equal micro-batches, accumulating gradients in place."""
+        n, m = batch.count, self._count_passes(batch)
+        loss, count, counts_itself = torch.zeros(()), 0.0, False
+        whole = self._compute_loss_weight(batch.inputs, batch.target, n)
+        for k in range(m):
+            lo, hi = k * n // m, (k + 1) * n // m
+            inputs, target = slice_samples(batch.inputs, lo, hi), slice_samples(batch.target, lo, hi)
+            result = self._forward(inputs, target)
+            if isinstance(result, Tensor):
+                weight = self._compute_loss_weight(inputs, target, hi - lo)
+                count += weight
+                if weight == 0:  # the mean of nothing is NaN
+                    del result
+                    continue
+                self._whole_batch.weight, objective = whole, result * (weight / whole)
+                loss = loss + objective.detach()
+            else:
+                total, counted = result
+                counts_itself, self._whole_batch.weight = counted is not None, 1.0  # gradients are divided at the end
+                objective = self._scale_summed_loss(total) if counted is None else total
+                loss, count = loss + total.detach(), count + float(counted) if counts_itself else 1.0
+                del total, counted
+            if k == m - 1 and not counts_itself and not self._whole_batch.is_used:
+                last_pass(loss, count)
+            self._backward(objective)
+            del result, objective  # a CUDA graph cannot be captured while an earlier pass's nodes are alive
+        if counts_itself:
+            count = self._whole_batch.count(count)
+            for i, piece in enumerate(self.pieces):
+                is_scattered = piece.width or self._is_collecting
+                for grad in [s.parameter.grad for s in self.spans[i]] if is_scattered else [piece.grad]:
+                    if grad is not None:  # None: the batch has not used this parameter
+                        grad.div_(count or 1.0)
+            loss = loss / (count or 1.0)
+        return loss, count
+
     def _forward(self, inputs: Any, target: Any) -> Any:
+        """Run model and loss, and return the loss's result."""
         if self._wrapped_forward is None or self._whole_batch.is_used:
             return self._forward_unwrapped(inputs, target)
         return self._wrapped_forward(inputs, target)
@@ -313,10 +434,29 @@ class DataReplica(ModelWithLoss):
             self._whole_batch.is_used or (self._engine and self._engine.is_comparing)
         ):
             self._follower.begin()
-        return super()._forward(inputs, target)
+        with self._autocast():
+            if self.loss is not None and self.labeled_logits is not None:
+                return self.labeled_logits.compute_loss(self._callable_model, inputs, target, self.loss)
+            if self.loss is not None:
+                return self.loss(self._callable_model(inputs), target)
+            outputs = self._callable_model(*get_model_arguments(inputs, target, self.loss))
+            return get_model_loss(outputs, target, self.terms)
 
-    def coded(self, compressor: Compressor, layout: VectorLayout, encoded: float, decoded: float) -> None:
-        """Do nothing: only a simulation has to account for the time of compression."""
+    def _is_loss_summed(self) -> bool:
+        return getattr(self.loss, "reduction", "mean") == "sum"
+
+    def regroup(self, comm: Communicator) -> None:
+        self._comm, self._shares = comm, comm.size
+
+    def share(self, batch: Batch) -> float:
+        if self._is_loss_summed() or batch.total is None:
+            return 1 / self._shares
+        return batch.count / batch.total
+
+    def _scale_summed_loss(self, total: Tensor) -> Tensor:
+        """Multiply a summed loss by the number of workers, so that their mean equals the sum over the whole batch."""
+        check_loss_is_summed(self.loss)
+        return total * self._shares if self._shares > 1 else total
 
     # -- which parameters the loss depends on ------------------------------------------------------------------------
 
@@ -409,6 +549,11 @@ def _clear(piece: Piece) -> None:
     else:
         piece.grad[piece.entries] = 0
         piece.entries = None
+
+
+def _zero_if_weightless(result: Tensor, weight: float) -> Tensor:
+    """Return the mean loss ``result``, or 0 where ``weight`` is 0, for which torch's mean is NaN."""
+    return result if weight else result.nan_to_num(0.0)
 
 
 def _ignore(loss: Tensor, count: float) -> None:

@@ -44,7 +44,7 @@ from manyhands.parallel.replica.sparse_tables import (
     register_lookup_hook,
     supports_row_updates,
 )
-from manyhands.parallel.replica.updates.slice_update import ParameterSpan, get_dense_strides, view_as_parameter
+from manyhands.parallel.replica.updates.slice_update import ParameterSpan, view_as_parameter
 from manyhands.parallel.replica.updates.slices import SliceOptimizers
 from manyhands.parallel.replica.views import StorageTracker
 from manyhands.tasks.models.pretrained import list_base_parameters
@@ -141,8 +141,7 @@ class FlatModel:
             start = 0
             writes = holders.rank == 0 or not holders.is_common(flat)
             for p in parameters:
-                shape, strides = p.shape, get_dense_strides(p)
-                view = flat[start : start + p.numel()].as_strided(shape, strides, start + flat.storage_offset())
+                view = view_as_parameter(flat[start : start + p.numel()], p)
                 if writes:
                     view.copy_(p.data)
                 p.data = view

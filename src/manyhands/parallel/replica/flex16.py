@@ -39,8 +39,9 @@ class Flex16:
     exponent state.
     """
 
-    def __init__(self, model: nn.Module, scheme: Flexpoint | None = None) -> None:
-        self._model, self._scheme = model, scheme or Flexpoint()
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        self._scheme = Flexpoint()
         self._states: dict[str, CompressorState] = {}
 
     @property

@@ -42,6 +42,7 @@ from manyhands.parallel.partitions.pipeline.stage_p2p import (
 from manyhands.parallel.partitions.pipeline.state_guard import get_generator_state, set_generator_state
 from manyhands.parallel.partitions.pipeline.tied_weights import TiedWeights
 from manyhands.parallel.replica.backward import backward, backward_from
+from manyhands.parallel.replica.passes import check_loss_is_summed
 from manyhands.tasks.models.loss_counts import LossWeightFn, compute_loss_weight, make_loss_weight_fn
 
 _ACTION_NAMES = {"F": "forward", "B": "backward", "I": "backward (inputs)", "W": "backward (weights)"}
@@ -334,11 +335,7 @@ class Pipeline:
             return objective if self.hooks is None else self.hooks.scale_loss(i, result, weight)
         total: Tensor = result[0]
         if result[1] is None:
-            if getattr(self.loss, "reduction", "mean") != "sum":
-                raise BadInput(
-                    "the loss returned (total, None), a sum over samples, but it has no reduction='sum'. Give it that "
-                    "attribute (my_loss.reduction = 'sum'), or return a mean or (total, count)."
-                )
+            check_loss_is_summed(self.loss)
             objective = total * self._shares
             if first_pass:
                 batch.loss = batch.loss + objective.detach()
