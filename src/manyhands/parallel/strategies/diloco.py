@@ -165,10 +165,12 @@ class DiLoCoWorker(IndependentWorker):
     center), of which every worker keeps an identical copy.
     """
 
+    derived_vectors: ClassVar[Mapping[str, str]] = {"centre": "_center", "velocity": "_velocity"}
+
     def __init__(self, replica: Replica, comm: Communicator, strategy: DiLoCo) -> None:
         super().__init__(replica, comm, None if strategy.is_streamed else get_compressor(strategy))
         self._strategy = strategy
-        self._center: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
+        self._center: list[Tensor] = []
         self._velocity: list[Tensor] = []
 
     def _take_inner_step(self, batch: Batch) -> Tensor:
@@ -200,29 +202,12 @@ class DiLoCoWorker(IndependentWorker):
         mean = self.compute_mean(self.sample_weight)
         return mean if self.is_synchronized or not self._center else tuple(c for c, _ in self._outer_steps(mean))
 
-    def reset_derived_state(self) -> None:
-        """Discard the center and its velocity; the next step starts a new center from the parameters."""
-        self._center, self._velocity = [], []
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the checkpoint state, including the global parameters and the outer optimizer's velocity."""
-        return {**super().state_dict(), "centre": self._center, "velocity": self._velocity}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        super().load_state_dict(state)
-        self._load_center(state)
-
     def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
         """Resume the inner steps after a worker was added, with no outer step; the new one copies worker 0's model."""
         super().restore_after_join(state, is_new=is_new)
         copy_all_(self.flats, state["parameters"])
         self.samples = 0.0 if is_new else state["samples"]
-        self._load_center(state)
-
-    def _load_center(self, state: Mapping[str, Any]) -> None:
-        devices = [piece.flat.device for piece in self.replica.pieces]
-        self._center = [x.to(d, copy=True) for x, d in zip(state["centre"], devices, strict=False)]
-        self._velocity = [x.to(d, copy=True) for x, d in zip(state["velocity"], devices, strict=False)]
+        self._load_derived_vectors(state)
 
 
 class StreamingWorker(DiLoCoWorker):

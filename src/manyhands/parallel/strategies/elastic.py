@@ -197,6 +197,8 @@ class ElasticWorker(IndependentWorker):
     towards each other. Every worker keeps an identical copy of the center.
     """
 
+    derived_vectors: ClassVar[Mapping[str, str]] = {"centre": "_center"}
+
     def __init__(self, replica: Replica, comm: Communicator, strategy: Elastic) -> None:
         super().__init__(replica, comm, get_compressor(strategy))
         self._strategy = strategy
@@ -207,7 +209,7 @@ class ElasticWorker(IndependentWorker):
             for flat, group in zip(self.flats, self.groups, strict=True)
             if comm.size > 1 and strategy.mode == "synchronous" and not strategy.compresses
         ]
-        self._center: list[Tensor] = []  # set in the first step, because a resume changes the parameters before it
+        self._center: list[Tensor] = []
         self._velocity = [flat.new_zeros(flat.shape) for flat in self.flats if strategy.momentum]
 
     def step(self, batch: Batch) -> Tensor:
@@ -264,17 +266,16 @@ class ElasticWorker(IndependentWorker):
 
     def reset_derived_state(self) -> None:
         """Discard the center and the velocity; the next step starts a new center from the parameters."""
-        self._center = []
+        super().reset_derived_state()
         for velocity in self._velocity:
             velocity.zero_()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, including the center and the velocity."""
-        return {**super().state_dict(), "centre": self._center, "velocity": self._velocity}
+        return {**super().state_dict(), "velocity": self._velocity}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self._center = [c.to(flat.device, copy=True) for c, flat in zip(state["centre"], self.flats, strict=False)]
         copy_all_(self._velocity, state["velocity"])
 
 

@@ -208,6 +208,8 @@ class GossipWorker(NeighborWorker):
 class ChocoWorker(NeighborWorker):
     """Sends compressed differences between its parameters and the estimate that its neighbors have of them."""
 
+    derived_vectors: ClassVar[Mapping[str, str]] = {"known": "_known", "mean": "_mean"}
+
     def __init__(self, replica: Replica, comm: Communicator, strategy: Gossip) -> None:
         super().__init__(replica, comm, strategy)
         compressor, self._layouts = strategy.compressor, [get_buffer_layout(piece) for piece in replica.pieces]
@@ -245,18 +247,12 @@ class ChocoWorker(NeighborWorker):
             mean.add_(change if p == rank else self._parcels.read(i, arrived[p]), alpha=scale * share)
         own.add_(mean - known, alpha=self._gamma)
 
-    def reset_derived_state(self) -> None:
-        """Discard the estimates; the next step starts them from the parameters."""
-        self._known, self._mean = [], []
-
     def state_dict(self) -> dict[str, Any]:
         """Return the checkpoint state, including the neighbors' estimate of this worker's parameters and the weighted
         mean of the estimates in its neighborhood.
         """
-        choco = {"known": self._known, "mean": self._mean, "compression": self._parcels.state_dict()}
-        return {**super().state_dict(), **choco}
+        return {**super().state_dict(), "compression": self._parcels.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self._known, self._mean = ([x.clone() for x in state[name]] for name in ("known", "mean"))
         self._parcels.load_state_dict(state["compression"])

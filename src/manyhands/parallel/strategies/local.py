@@ -44,7 +44,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Literal
+from typing import ClassVar, Literal
 
 from torch import Tensor
 
@@ -191,9 +191,12 @@ class LocalWorker(IndependentWorker):
         super().__init__(replica, comm, get_compressor(strategy))
         self._strategy, self._survives = strategy, strategy.survives_worker_loss
         self._synchronous: ReplicatedWorker | None = None  # it watches the backward passes once it exists
-        self._last_synchronized: list[
-            Tensor
-        ] = []  # set in the first step, because a resume changes the parameters before it
+        self._last_synchronized: list[Tensor] = []
+
+    @property
+    def derived_vectors(self) -> Mapping[str, str]:
+        """With compression, the last synchronized parameters, from which changes are measured."""
+        return {} if self.compressed_mean is None else {"agreed": "_last_synchronized"}
 
     def step(self, batch: Batch) -> Tensor:
         strategy = self._strategy
@@ -244,18 +247,3 @@ class LocalWorker(IndependentWorker):
     def consensus(self) -> Parameters:
         """Return the sample-weighted mean of the workers' parameters, as an uncompressed synchronization would now."""
         return self.compute_mean(self.sample_weight)
-
-    def reset_derived_state(self) -> None:
-        """Measure compressed changes from the current parameters."""
-        self._last_synchronized = []
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state, which with compression includes the last synchronized parameters."""
-        if self.compressed_mean is None:
-            return super().state_dict()
-        return {**super().state_dict(), "agreed": self._last_synchronized}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        super().load_state_dict(state)
-        if self.compressed_mean is not None:
-            self._last_synchronized = [x.clone() for x in state["agreed"]]

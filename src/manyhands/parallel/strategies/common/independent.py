@@ -17,13 +17,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands.communication.autograd_collectives import all_gather_values
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.errors import NonFiniteLoss, Vetoed
 from manyhands.parallel.interfaces import Batch, Parameters, Replica, StateSlice, Worker, is_finite
 from manyhands.parallel.strategies.common.clipping import clip_local_, update_all
 from manyhands.parallel.strategies.common.compressed import CompressedMean
-from manyhands.parallel.strategies.common.step_sync import all_gather_rows, all_gather_weights, sync_used_parameters
+from manyhands.parallel.strategies.common.step_sync import all_gather_weights, sync_used_parameters
 
 #: The weight of a worker that has seen no sample. Next to any other weight it is lost in rounding. If no worker has
 #: seen a sample, the mean is that of all workers, which keeps what they have in common (with all weights 0 it would be
@@ -63,8 +64,7 @@ class UncoupledWorker(Worker):
         counted as ``control``.
         """
         step, what = self._diverged or (math.inf, _QUANTITIES[0])
-        with self.comm.count_as("control"):
-            reports = all_gather_rows(torch.tensor([step, _QUANTITIES.index(what)], dtype=torch.float64), self.comm)
+        reports = all_gather_values([step, _QUANTITIES.index(what)], self.comm)
         step, rank, index = min((step, p, index) for p, (step, index) in enumerate(reports.tolist()))
         if math.isfinite(step):
             raise NonFiniteLoss(int(step), what=_QUANTITIES[int(index)], rank=rank)
@@ -83,6 +83,14 @@ class IndependentWorker(UncoupledWorker):
         self._count = 0.0  # the weight of the current gradient; 0: there is none to apply
         self._mean_compressor = compressor
         self.compressed_mean = self._new_compressed_mean()
+
+    @property
+    def derived_vectors(self) -> Mapping[str, str]:
+        """The names of the attributes with a vector for each flat buffer, such as a center, by their key in the state.
+
+        The first step sets them, because a resume changes the parameters before it. Until then they are empty lists.
+        """
+        return {}
 
     def _new_compressed_mean(self) -> CompressedMean | None:
         if self._mean_compressor is None or self.comm.size == 1:
@@ -222,17 +230,23 @@ class IndependentWorker(UncoupledWorker):
         self.groups = get_data_parallel_groups(comm, self.replica)
         self.compressed_mean = self._new_compressed_mean()  # a compressor's state is laid out for a number of workers
 
+    def reset_derived_state(self) -> None:
+        """Discard the `derived_vectors`; the next step starts them from the parameters."""
+        for name in self.derived_vectors.values():
+            setattr(self, name, [])
+
     def restore_after_join(self, state: Mapping[str, Any], *, is_new: bool) -> None:
         """Restore optimizer state and step count after a worker was added; compression residuals start at zero."""
         self.steps, self.is_synchronized = state["steps"], state["alike"]
         self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this worker's parameters, optimizer state, compression residuals, and step and sample counts."""
+        """Return this worker's parameters, optimizer state, compression residuals, counts and `derived_vectors`."""
         optimizer_state = [[s.parameter, s.key, s.lo, s.hi, s.values] for s in self.replica.optimizer_state()]
         period = {"steps": self.steps, "samples": self.samples, "alike": self.is_synchronized}
         residuals = {} if self.compressed_mean is None else {"compression": self.compressed_mean.state_dict()}
-        return {**period, "parameters": self.clone_parameters(), "optimizer": optimizer_state, **residuals}
+        derived = {key: getattr(self, name) for key, name in self.derived_vectors.items()}
+        return {**period, "parameters": self.clone_parameters(), "optimizer": optimizer_state, **residuals, **derived}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.steps, self.samples, self.is_synchronized = state["steps"], state["samples"], state["alike"]
@@ -240,6 +254,11 @@ class IndependentWorker(UncoupledWorker):
         self.replica.load_optimizer_state([StateSlice(*entry) for entry in state["optimizer"]])
         if self.compressed_mean is not None:
             self.compressed_mean.load_state_dict(state["compression"])
+        self._load_derived_vectors(state)
+
+    def _load_derived_vectors(self, state: Mapping[str, Any]) -> None:
+        for key, name in self.derived_vectors.items():
+            setattr(self, name, [x.to(flat.device, copy=True) for x, flat in zip(state[key], self.flats, strict=False)])
 
 
 def copy_all_(destinations: Sequence[Tensor], values: Sequence[Tensor]) -> None:

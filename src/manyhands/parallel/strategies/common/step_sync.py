@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands.communication.autograd_collectives import all_gather_values
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import NonFiniteLoss
 from manyhands.parallel.interfaces import Batch, Replica
@@ -65,9 +66,7 @@ def all_gather_weights(comm: Communicator, weight: float) -> list[float]:
     """Return the ``weight`` of each worker, in rank order. Collective, counted as ``control``."""
     if comm.size == 1:
         return [weight]
-    with comm.count_as("control"):
-        weights: list[float] = all_gather_rows(torch.tensor([weight], dtype=torch.float64), comm).flatten().tolist()
-    return weights
+    return all_gather_values([weight], comm).flatten().tolist()
 
 
 def get_group_ranks(comm: Communicator, axes: frozenset[str]) -> list[int]:

@@ -30,16 +30,12 @@ import math
 import torch
 from torch import Tensor
 
+from manyhands.communication.autograd_collectives import all_gather_values
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, NonFiniteLoss
 from manyhands.parallel.interfaces import Batch, Replica, Worker
 from manyhands.parallel.strategies.common.clipping import clip_and_update
-from manyhands.parallel.strategies.common.step_sync import (
-    all_gather_rows,
-    compute_gradients_in_lockstep,
-    gather_rows_,
-    get_mean_weight,
-)
+from manyhands.parallel.strategies.common.step_sync import compute_gradients_in_lockstep, gather_rows_, get_mean_weight
 from manyhands.parallel.strategies.robust.aggregation import Aggregation, is_row_finite
 
 log = logging.getLogger(__name__)
@@ -96,8 +92,7 @@ class RobustWorker(Worker):
 
     def _gather_counts(self, samples: int, weight: float) -> tuple[list[int], list[float]]:
         """Gather each worker's number of samples, and its weight in a mean (infinite if its loss is not finite)."""
-        with self.comm.count_as("control"):
-            counts = all_gather_rows(torch.tensor([samples, weight], dtype=torch.float64), self.comm)
+        counts = all_gather_values([samples, weight], self.comm)
         return counts[:, 0].int().tolist(), counts[:, 1].tolist()
 
     def _warn_once(self, key: int | str, message: str) -> None:
