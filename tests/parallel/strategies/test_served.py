@@ -13,7 +13,6 @@ from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import Batch, PlanContext
 from manyhands.parallel.replica.data_replica import DataReplica
-from manyhands.parallel.strategies.downpour import is_due
 from manyhands.parallel.strategies.parameter_server import shards
 from manyhands.parallel.strategies.ssp import get_required_clock, must_read
 from manyhands.testing import run_ranks
@@ -98,11 +97,6 @@ def test_downpour_pushes_what_it_has_accrued_whatever_the_periods(usable, fetch,
     assert [s for s, pulled in exchanges if pulled] == list(range(fetch, len(usable) + 1, fetch))
     assert all(s % push == 0 or pulled for s, pulled in exchanges)
     assert worker.pending == any(usable[len(usable) // push * push :])  # nothing waits longer than a period
-
-
-@given(steps=st.integers(0, 100), period=st.integers(1, 30))
-def test_what_is_due_in_every_period_is_due_once_in_it(steps, period):
-    assert sum(is_due(step, period) for step in range(1, steps + 1)) == steps // period
 
 
 # -- degenerate identities ---------------------------------------------------------------------------------------------

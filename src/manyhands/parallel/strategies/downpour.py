@@ -95,11 +95,6 @@ class Downpour(ShardedServerStrategy):
         return DownpourWorker(replica, comm, store, self)
 
 
-def is_due(step: int, period: int) -> bool:
-    """Return whether something done every ``period`` steps is due after ``step``, counted from 1 over the whole run."""
-    return step % period == 0
-
-
 @functools.lru_cache
 def _build_server_optimizer(server: str) -> torch.optim.Optimizer:
     """Return an instance of the servers' optimizer, from which its kind and hyperparameters are read."""
@@ -121,12 +116,12 @@ class DownpourWorker(ParameterServerWorker):
 
     def step(self, batch: Batch) -> Tensor:
         loss, usable = self.gradients(batch)
-        fetches = is_due(self.steps, self._fetch)
+        fetches = self.steps % self._fetch == 0
         if usable and self._sums:
             for accrued, piece in zip(self.accrued, self.replica.pieces, strict=True):
                 accrued.add_(piece.grad)
         self.pending |= usable
-        if self.pending and is_due(self.steps, self._push):
+        if self.pending and self.steps % self._push == 0:
             self.store.push(self.accrued, pull=fetches)
             if self._sums:
                 for accrued in self.accrued:

@@ -72,9 +72,8 @@ class Sandblaster(Strategy):
     uses_whole_batch: ClassVar[bool] = True
     user_loop_unsupported_reason: ClassVar[str] = "it hands out parts of a batch to whichever worker is free."
     single_worker_matches_optimizer: ClassVar[bool] = False
-    traffic_is_upper_bound: ClassVar[bool] = (
-        True  # the last slices are smaller, and a batch of few samples has fewer units
-    )
+    # The last slices are smaller, and a batch of few samples has fewer units.
+    traffic_is_upper_bound: ClassVar[bool] = True
     divergence_hint: ClassVar[str] = "with sandblaster, larger batches or a smaller lr"
     parameters: ClassVar[Literal["common", "own"]] = "common"  # each element is written by one worker only
     no_compression_reason: ClassVar[str] = (

@@ -135,11 +135,10 @@ class NeighborWorker(IndependentWorker):
         self.graphs = [self._strategy.rounds(group.size) for group in self.groups]
         #: For each flat buffer, the lost neighbors.
         self.broken: list[set[int]] = [set() for _ in self.groups]
-        # If the model is split among workers, only `synchronize` spreads a stop between its parts.
-        self._stop_exchange = (
-            math.inf
-        )  # the exchange after which all synchronize, because one of them has stopped updating
+        #: The exchange after which all synchronize, because one of them has stopped updating.
+        self._stop_exchange = math.inf
         self._peer_lost = False  # a sender knew of a lost worker; then all wait for the next planned synchronization
+        # If the model is split among workers, only `synchronize` spreads a stop between its parts.
         undivided = all(group.size == self.comm.size for group in self.groups)
         self._spread = graphs.compute_diameter(self.graphs[0]) if undivided else None
 
@@ -160,9 +159,8 @@ class NeighborWorker(IndependentWorker):
         """
         if self.halted_on_nonfinite and self._spread is not None:
             self._stop_exchange = min(self._stop_exchange, k + self._spread - 1)
-        if any(self.broken) or (
-            self._stop_exchange < math.inf and self.comm.get_failed_ranks()
-        ):  # checked only if a synchronization is due
+        # Failed ranks are checked only if a synchronization is due.
+        if any(self.broken) or (self._stop_exchange < math.inf and self.comm.get_failed_ranks()):
             self._peer_lost = True
         for i, graph in enumerate(self.graphs):
             self.mix(i, graph[(k - 1) % len(graph)])
@@ -175,10 +173,8 @@ class NeighborWorker(IndependentWorker):
         Nothing is sent to or received from ranks that are `broken`.
         """
         comm, group, out = self.comm, self.groups[i], self._outboxes[i]
-        to, senders = (
-            mixing.receivers(group.rank),
-            [p for p in mixing.get_incoming_weights(group.rank) if p != group.rank],
-        )
+        to = mixing.receivers(group.rank)
+        senders = [p for p in mixing.get_incoming_weights(group.rank) if p != group.rank]
         inbox = self._inboxes[i]
         inbox += [_NeighborMessage(vector) for _ in range(len(senders) - len(inbox))]
         out.pack(vector, self._stop_exchange, self._peer_lost, weight)
@@ -204,10 +200,8 @@ class NeighborWorker(IndependentWorker):
         Lengths may differ. Only for strategies that end when a worker is lost.
         """
         comm, group = self.comm, self.groups[i]
-        to, senders = (
-            mixing.receivers(group.rank),
-            [p for p in mixing.get_incoming_weights(group.rank) if p != group.rank],
-        )
+        to = mixing.receivers(group.rank)
+        senders = [p for p in mixing.get_incoming_weights(group.rank) if p != group.rank]
         head = torch.tensor([self._stop_exchange, self._peer_lost, payload.numel()], dtype=torch.float64)
         arrived: dict[int, Tensor] = {}
         with comm.count_as("parcels"):

@@ -136,13 +136,8 @@ class RemoteStore(ParameterStore, RoundClient):
         """Send each shard its tensor in a request to set or add to its values, and wait for the responses."""
         with self._send_requests() as ask:
             for s, (rank, i) in self._places.items():
-                ask(
-                    rank,
-                    build_header(
-                        what, i, packed=self._encode_payload_length(parts[s]) if what == RequestKind.ADD else 0
-                    ),
-                    parts[s],
-                )
+                packed = self._encode_payload_length(parts[s]) if what == RequestKind.ADD else 0
+                ask(rank, build_header(what, i, packed=packed), parts[s])
             for s in self._places:
                 self._receive_shard(s)
 
@@ -182,19 +177,14 @@ class RemoteStore(ParameterStore, RoundClient):
                 rows, gradient = self._touched_rows(shard, vectors)
                 if not len(rows):
                     continue
-                messages[s] = [
-                    build_header(RequestKind.PUSH_ROWS, i, count=len(rows), **about),
-                    rows - shard.first_row,
-                    gradient,
-                ]
+                header = build_header(RequestKind.PUSH_ROWS, i, count=len(rows), **about)
+                payloads = [rows - shard.first_row, gradient]
             else:
-                messages[s] = [
-                    build_header(
-                        RequestKind.PUSH, i, count=pull, packed=self._encode_payload_length(packed[s]), **about
-                    ),
-                    packed[s],
-                ]
-            for payload in messages[s][1:]:
+                length = self._encode_payload_length(packed[s])
+                header = build_header(RequestKind.PUSH, i, count=pull, packed=length, **about)
+                payloads = [packed[s]]
+            messages[s] = [header, *payloads]
+            for payload in payloads:
                 self.comm.record_access("push", payload)
             if pull and not shard.width:
                 returned[s] = self._get_local_values(shard)
@@ -219,11 +209,8 @@ class RemoteStore(ParameterStore, RoundClient):
         with self._send_requests() as ask:
             for s, own_rows in rows_by_shard.items():
                 rank, number = self._places[s]
-                ask(
-                    rank,
-                    build_header(RequestKind.LOOK_UP, number, count=len(own_rows)),
-                    own_rows - self.shards[s].first_row,
-                )
+                header = build_header(RequestKind.LOOK_UP, number, count=len(own_rows))
+                ask(rank, header, own_rows - self.shards[s].first_row)
             for s, own_rows in rows_by_shard.items():
                 message, beginning, values = allocate_response(len(own_rows) * piece.width, piece.flat.dtype)
                 self.read[s], _ = self._receive(self._places[s][0], message, beginning)

@@ -20,6 +20,7 @@ from enum import IntEnum
 import torch
 from torch import Tensor
 
+from manyhands.communication.topology import format_ranks
 from manyhands.errors import DeadlineExceeded
 from manyhands.parallel.interfaces import Piece
 from manyhands.parallel.strategies.robust.aggregation import Aggregation, is_row_finite
@@ -154,8 +155,7 @@ class AggregationRound:
 
 def name_late_ranks(e: DeadlineExceeded, ranks: Sequence[int], doing: str) -> DeadlineExceeded:
     """Return a copy of a timeout error that names the ranks for which the server was waiting."""
-    names = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"
-    return DeadlineExceeded(e.rank, names, e.step, e.seconds, doing)
+    return DeadlineExceeded(e.rank, format_ranks(ranks), e.step, e.seconds, doing)
 
 
 def explain_round_timeout(e: DeadlineExceeded, number: int, last_rounds: Sequence[int]) -> DeadlineExceeded:

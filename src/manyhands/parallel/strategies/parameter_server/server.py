@@ -91,10 +91,8 @@ def _serve(world: Communicator, workers: int) -> None:
                 if kind == RequestKind.LEAVE:
                     present.discard(worker)
                 elif kind == RequestKind.OPEN:
-                    store, boards = (
-                        _ServerStore(world, _receive_json(world, worker, count)),
-                        ServerBoards(world, workers),
-                    )
+                    store = _ServerStore(world, _receive_json(world, worker, count))
+                    boards = ServerBoards(world, workers)
                     store.answer(worker)
                 elif kind == RequestKind.POST:
                     boards.post(worker, board, counter)
