@@ -73,11 +73,7 @@ class PipelineCut(TensorParallelCut):
     @property
     def supports_engine(self) -> bool:
         """Whether the plan's engine can run the stages: only the native one can, without tensor parallelism."""
-        return self._is_native and self.asked.mesh["tensor"] == 1
-
-    @property
-    def _is_native(self) -> bool:
-        return self.asked.engine == "native"
+        return self.asked.engine == "native" and self.asked.mesh["tensor"] == 1
 
     @property
     def micro_batches(self) -> int:
@@ -140,22 +136,17 @@ class PipelineCut(TensorParallelCut):
         """Split into stages that pass on plain tensors, balanced by timing; return None, or raise `BadInput`, if the
         model's forward has to be replayed instead.
         """
-        options = self.pipeline_options
         is_meta = has_meta_parameters(model)
-        if options.cut is None and is_meta:
-            options = options.with_split_points(
-                list(self._find_replay_points(_make_planner(model, workload), workload, refines=False))
-            )
-        elif options.cut is None:
+        names: Sequence[str] | None = self.pipeline_options.cut
+        if names is None and is_meta:
+            names = self._find_replay_points(_make_planner(model, workload), workload, refines=False)
+        elif names is None:
             inputs = workload.inputs(self._count_micro_batch_rows(workload))
-            options = options.with_split_points(
-                find_split_points(
-                    model, self.schedule.stages, inputs, fused=self.asked.engine != "eager", evenly=evenly
-                )
-            )
-        stages = split_into_stages(model, options.cut or ())
+            is_fused = self.asked.engine != "eager"
+            names = find_split_points(model, self.schedule.stages, inputs, fused=is_fused, evenly=evenly)
+        stages = split_into_stages(model, names)
         has_plain_outputs = is_meta or verify_stages(model, stages, self.schedule, _get_sample_inputs(workload))
-        return (options, stages) if has_plain_outputs else None
+        return (dataclasses.replace(self.pipeline_options, cut=tuple(names)), stages) if has_plain_outputs else None
 
     def _fit_replay(self, model: nn.Module, workload: Workload) -> tuple[PipelineOptions, PipelineStages]:
         """Split into stages that run the model's own forward, balanced by counted operations."""
@@ -258,7 +249,7 @@ class PipelineCut(TensorParallelCut):
             recompute=self.asked.recompute,
             blocks=blocks,
             tied=tied,
-            native=self._is_native,
+            native=self.asked.engine == "native",
         )
         return LocalPartition(replica, blocks, tuple(stages))
 

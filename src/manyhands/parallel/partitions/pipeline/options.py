@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from manyhands._internal.factories import call_factory
@@ -79,10 +79,6 @@ class PipelineOptions:
                 f"returned a schedule for {schedule.ranks} and {schedule.micro_batches}."
             )
         return schedule.validate()
-
-    def with_split_points(self, names: list[str]) -> PipelineOptions:
-        """Return a copy in which new stages begin at the modules ``names``."""
-        return replace(self, cut=tuple(names))
 
 
 _build_cached_schedule = functools.lru_cache(maxsize=64, typed=True)(PipelineOptions._build_schedule)

@@ -93,7 +93,7 @@ class PipelineReplica(DataReplica):
             stages,
             schedule,
             self._group,
-            self._sum_model_loss if self.loss is None else self.loss,
+            self.terms.sum_terms if self.loss is None else self.loss,  # the model may return named terms of its loss
             recompute=recompute,
             shares=self._shares,
             autocast=self._autocast,
@@ -122,10 +122,6 @@ class PipelineReplica(DataReplica):
         self._layers = nn.ModuleList(layer for layer in dict.fromkeys(layers) if layer not in inner)
         if native or (replaying and not splits_backward):
             start_stage_layers(self._layers, find_gradient, native=native)
-
-    def _sum_model_loss(self, loss: Any, target: Any) -> Any:
-        """Return the loss that the model has returned, with its named terms summed."""
-        return self.terms.sum_terms(loss, target)
 
     def _run_passes(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:
         loss, count, divisor = self._run_pipeline(batch)

@@ -12,6 +12,7 @@ and use of random numbers. The model itself is left as it was.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import random
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,13 +25,13 @@ from torch import Tensor, nn
 from manyhands._internal.comparison import STRICT, is_close
 from manyhands._internal.probe import probe
 from manyhands._internal.tensor_trees import list_output_tensors, list_tensors
-from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_function_modes
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.parallel.partitions.common.shapes_only import allow_meta_parameters
 from manyhands.parallel.partitions.pipeline.replica import raise_untrainable_stages
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.parallel.partitions.pipeline.splitting.data_flow import OperatorWatcher
 from manyhands.parallel.partitions.pipeline.splitting.replay import Handover, get_replay_layout
 from manyhands.parallel.partitions.pipeline.splitting.stages import PipelineStages
 from manyhands.parallel.partitions.pipeline.splitting.transcript import AbsentTensor
@@ -87,20 +88,19 @@ def verify_operators(model: nn.Module, split: PipelineStages, sample: Handover) 
 
     Without values, this compares the shapes, numbers and real tensors that each operator on a parameter's path gets.
     """
-    logs = []
-    for modules in ([_WholeModel(model, returns_loss=False)], split.stages):
+    logs: list[list[str]] = [[], []]
+    for modules, log in zip(([_WholeModel(model, returns_loss=False)], split.stages), logs, strict=True):
         with (
             probe((model, modules)) as (twin, twins),
             torch.no_grad(),
             allow_meta_parameters(twin),
-            _MetaOperatorLog() as log,
+            OperatorWatcher(functools.partial(_log_meta_operator, log)),
         ):
             twin.train()
             value = sample
             with record_attribute_changes(twin) as changes, _label_errors(type(model).__name__):
                 for module in twins:
                     value = module(value)
-        logs.append(log.entries)
     for whole, staged in itertools.zip_longest(*logs, fillvalue="nothing"):
         if whole != staged:
             raise BadInput(
@@ -156,20 +156,11 @@ def _join_name(key: tuple[str, str]) -> str:
     return ".".join(key).removeprefix(".")
 
 
-class _MetaOperatorLog(EagerDispatchMode):
-    """Describes each operator that has an operand on the meta device, or moves one there."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.entries: list[str] = []
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        with without_function_modes():
-            result = func(*args, **(kwargs or {}))
-            if any(x.is_meta for x in list_tensors((args, result))):
-                operands = tree_map_only(Tensor, lambda x: [*x.shape] if x.is_meta else x.sum().item(), (args, kwargs))
-                self.entries.append(f"{operator_name(func)}{operands[0]}{operands[1] or ''}")
-        return result
+def _log_meta_operator(log: list[str], func: Any, args: Any, kwargs: Any, result: Any) -> None:
+    """Describe an operator in ``log`` if it has an operand on the meta device, or moves one there."""
+    if any(x.is_meta for x in list_tensors((args, result))):
+        operands = tree_map_only(Tensor, lambda x: [*x.shape] if x.is_meta else x.sum().item(), (args, kwargs))
+        log.append(f"{operator_name(func)}{operands[0]}{operands[1] or ''}")
 
 
 class _WholeModel(nn.Module):

@@ -19,9 +19,10 @@ Others stay whole, since the forward pass may write to them, and a write to a ga
 from __future__ import annotations
 
 import functools
+import itertools
 import threading
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Container, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -125,14 +126,14 @@ def find_shard_units(
     checkpoints = records[0].checkpoints
     largest = sorted(
         _find_largest_modules(model, "", list(within), within, called_once, size, limit, checkpoints),
-        key=lambda u: records[0].get_entry_time(u[0]),
+        key=lambda u: records[0].entered[u[0]],
     )
     joined: list[tuple[list[str], list[str]]] = []
     ends = [0] * len(records)
     for path, names in largest:
-        if any(s.get_entry_time(path) < end for s, end in zip(records, ends, strict=True)):
+        if any(s.entered[path][0] < end for s, end in zip(records, ends, strict=True)):
             continue  # it lies inside another unit, or comes in another order in evaluation
-        ends = [s.get_exit_time(path) for s in records]
+        ends = [s.left[path] for s in records]
         is_inseparable = joined and path in checkpoints and checkpoints[path] == checkpoints.get(joined[-1][0][-1])
         if is_inseparable or (joined and sum(size[n] for n in [*joined[-1][1], *names]) <= limit):
             joined[-1][0].append(path)
@@ -184,35 +185,42 @@ def _iter_called_children(model: nn.Module, path: str, called_once: set[str]) ->
 # -- recording ---------------------------------------------------------------------------------------------------------
 
 
-@dataclass
-class _ForwardRecord:
-    """When each module was entered and left, and for each parameter the modules that contain all of its uses."""
+class _ForwardRecord(TorchFunctionMode):
+    """When each module was entered and left, and for each parameter the modules that contain all of its uses.
 
-    entered: dict[str, list[int]] = field(default_factory=dict)
-    left: dict[str, int] = field(default_factory=dict)
-    within: dict[str, frozenset[str]] = field(default_factory=dict)
-    used_otherwise: set[str] = field(default_factory=set)  # parameters passed to anything but `_LAYER_FUNCTIONS`
-    #: For each module that ran within an activation checkpoint, a value that identifies the checkpoint.
-    checkpoints: dict[str, object] = field(default_factory=dict)
-
-    def get_entry_time(self, path: str) -> int:
-        return self.entered[path][0]
-
-    def get_exit_time(self, path: str) -> int:
-        return self.left[path]
-
-
-class _ParameterUseMode(TorchFunctionMode):
-    """Detects parameter use by passing each torch function that returns a tensor, and `_OTHER_USES`, with each
-    argument to a callback. Other functions, such as ``size``, do not read values.
-
-    Raises `BadInput` if a trained parameter, one of ``names`` by id, is given other memory, which its shard would lose.
+    A use is a call of a torch function that returns a tensor, or of one of `_OTHER_USES`. Other functions, such as
+    ``size``, do not read values. Raises `BadInput` if a trained parameter is given other memory, which its shard would
+    lose.
     """
 
-    def __init__(self, record_use: Callable[[Any, Any], None], names: Mapping[int, str]) -> None:
+    def __init__(self, model: nn.Module, *, training: bool) -> None:
         super().__init__()
-        self._names = names
-        self._used = record_use
+        self.entered: dict[str, list[int]] = {}
+        self.left: dict[str, int] = {}
+        self.within: dict[str, frozenset[str]] = {}
+        self.used_otherwise: set[str] = set()  # parameters passed to anything but `_LAYER_FUNCTIONS`
+        #: For each module that ran within an activation checkpoint, a value that identifies the checkpoint.
+        self.checkpoints: dict[str, object] = {}
+        self._names = {id(p): name for name, p in model.named_parameters()}
+        self._training = training
+        self._inside: list[str] = []
+        self._clock = itertools.count(1)
+        self._outer_hooks = saved_tensors_hooks()
+        for path, module in model.named_modules():
+            module.register_forward_pre_hook(lambda *_, path=path: self._enter(path))
+            module.register_forward_hook(lambda *_, path=path: self._leave(path))
+
+    def _enter(self, path: str) -> None:
+        self.entered.setdefault(path, []).append(next(self._clock))
+        self._inside.append(path)
+        if (hooks := saved_tensors_hooks()) != self._outer_hooks:
+            self.checkpoints[path] = hooks
+        elif self._training and not torch.is_grad_enabled():  # as in a reentrant checkpoint, which is one autograd node
+            self.checkpoints[path] = newest_node_number(0)
+
+    def _leave(self, path: str) -> None:
+        self.left[path] = next(self._clock)
+        self._inside.pop()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         is_trained = func == _SET_DATA and id(args[0]) in self._names and args[0].requires_grad
@@ -224,50 +232,22 @@ class _ParameterUseMode(TorchFunctionMode):
         result = func(*args, **(kwargs or {}))
         if getattr(func, "__name__", "") in _OTHER_USES or any(isinstance(x, Tensor) for x in tree_leaves(result)):
             for x in tree_leaves([args, kwargs]):
-                self._used(func, x)
+                if (name := self._names.get(id(x))) is not None:
+                    self.within[name] = self.within.get(name, frozenset(self._inside)) & frozenset(self._inside)
+                    if func not in _LAYER_FUNCTIONS:
+                        self.used_otherwise.add(name)
         return result
 
 
 def _record_forward(model: nn.Module, args: Sequence[Any], training: bool) -> _ForwardRecord:
-    record = _ForwardRecord()
-    inside: list[str] = []
-    time = 0
-    outer_hooks = saved_tensors_hooks()
-
-    def enter(path: str) -> None:
-        nonlocal time
-        time += 1
-        record.entered.setdefault(path, []).append(time)
-        inside.append(path)
-        if (hooks := saved_tensors_hooks()) != outer_hooks:
-            record.checkpoints[path] = hooks
-        elif training and not torch.is_grad_enabled():  # as in a reentrant checkpoint, which is one autograd node
-            record.checkpoints[path] = newest_node_number(0)
-
-    def leave(path: str) -> None:
-        nonlocal time
-        time += 1
-        record.left[path] = time
-        inside.pop()
-
-    def record_use(function: Any, x: Any) -> None:
-        name = names.get(id(x))
-        if name is not None:
-            record.within[name] = record.within.get(name, frozenset(inside)) & frozenset(inside)
-            if function not in _LAYER_FUNCTIONS:
-                record.used_otherwise.add(name)
-
     with probe(model) as copied:
-        names = {id(p): name for name, p in copied.named_parameters()}
         copied.train(training)
         find_batch_norms(copied).eval()
-        for path, module in copied.named_modules():
-            module.register_forward_pre_hook(lambda *_, path=path: enter(path))
-            module.register_forward_hook(lambda *_, path=path: leave(path))
+        record = _ForwardRecord(copied, training=training)
         device = next((p.device for p in model.parameters() if not p.is_meta), None)
         inputs = tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(args))
         with torch.set_grad_enabled(training), allow_meta_parameters(copied):
             torch.default_generator.manual_seed(0)
-            with _ParameterUseMode(record_use, names):
+            with record:
                 copied(*inputs)
     return record

@@ -16,9 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat.layers import has_packed_projections
-from manyhands.communication.autograd_collectives import (
-    copy_to_ranks,
-)
+from manyhands.communication.autograd_collectives import copy_to_ranks
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput

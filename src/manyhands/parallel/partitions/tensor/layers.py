@@ -107,7 +107,6 @@ class _ColumnLinearFunction(torch.autograd.Function):
     def forward(ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, group: Communicator) -> Tensor:
         ctx.save_for_backward(x, weight)
         ctx.group = group
-        ctx.biased = bias is not None
         return F.linear(x, weight, bias)
 
     @staticmethod

@@ -173,9 +173,8 @@ class StashingReplica(PipelineReplica):
             yield
             storage.restore_storage()
             if self._stage_replicas.size > 1 and self._stage == self.pipeline.schedule.stages - 1:
-                self._get_replica_fraction(
-                    i, 1.0 if self._is_loss_summed() else 0.0
-                )  # in case no sample of it was here
+                # In case no sample of it was here.
+                self._get_replica_fraction(i, 1.0 if self._is_loss_summed() else 0.0)
             return
         stash.use(self._version_at_start + version)
         storage = StorageTracker(span.parameter for _, span in stash.spans)  # backward may repeat the forward pass

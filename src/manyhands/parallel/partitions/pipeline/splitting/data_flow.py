@@ -15,7 +15,7 @@ import contextlib
 import inspect
 import math
 import random
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any, NamedTuple
@@ -120,7 +120,7 @@ def record_data_flow(
         arguments = tree_map_only(Tensor, Tensor.clone, arguments)
         recorder = _FlowRecorder(codec, state, arguments)
         try:
-            with torch.no_grad(), allow_meta_parameters(model), _OperatorWatcher(recorder):
+            with torch.no_grad(), allow_meta_parameters(model), OperatorWatcher(recorder.note_operator):
                 model.train(training)
                 outputs = recorder.follow(model, arguments, whole, list(state.values()), read)
                 recorder.note_outputs(extract_loss(outputs) if returns_loss else outputs)
@@ -281,17 +281,17 @@ class _FlowRecorder(ForwardFollower):
         return self.flow
 
 
-class _OperatorWatcher(EagerDispatchMode):
-    """Reports each of torch's operators to a `_FlowRecorder`."""
+class OperatorWatcher(EagerDispatchMode):
+    """Calls ``note(func, args, kwargs, result)`` after each of torch's operators."""
 
-    def __init__(self, recorder: _FlowRecorder) -> None:
+    def __init__(self, note: Callable[[Any, Any, Any, Any], None]) -> None:
         super().__init__()
-        self._recorder = recorder
+        self._note = note
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         with without_function_modes():
             result = func(*args, **(kwargs or {}))
-            self._recorder.note_operator(func, args, kwargs or {}, result)
+            self._note(func, args, kwargs or {}, result)
         return result
 
 
