@@ -31,8 +31,8 @@ from manyhands._internal.host import cpus
 from manyhands._internal.host.process_memory import tune_allocator
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
 from manyhands.parallel.partitions.tensor.modules import partition_modules
+from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
 from manyhands.tasks.models.architectures.gpt import TransformerBlock
 
 RANKS = 2

@@ -10,7 +10,7 @@ from manyhands.engine.operators.common.layer_calls import record_layer_calls
 from manyhands.parallel.partitions.pipeline.splitting.replay_layout import ReplayPlanner
 from manyhands.parallel.partitions.pipeline.splitting.sequential import find_split_points
 from manyhands.parallel.partitions.sharded.units import find_shard_units
-from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
+from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
 from manyhands.planning.prediction.analytic.operations import trace_step
 from manyhands.planning.prediction.auto.engine_choice import find_engine_problem
 from manyhands.planning.prediction.memory.liveness import trace_passes

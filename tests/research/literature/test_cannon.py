@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput
-from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
+from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
 from manyhands.research.literature.cannon import CannonGrid, cannon_traffic_B, compute_left_skew, compute_right_skew
 from tests.parallel.partitions.schemes import (
     EXACT,

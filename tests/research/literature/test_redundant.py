@@ -14,7 +14,7 @@ from manyhands.communication.topology import Mesh, split_evenly
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput, UnknownName
 from manyhands.parallel.interfaces import Block
-from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
+from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
 from manyhands.research.literature.redundant import dual_traffic_B, get_halo_ranges, halo_traffic_B
 from tests.parallel.partitions.schemes import (
     assert_matches_whole,

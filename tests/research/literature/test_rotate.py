@@ -11,7 +11,7 @@ from torch import nn
 from manyhands.communication.topology import split_evenly
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput
-from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
+from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
 from manyhands.research.literature.rotate import get_block_owner, rotation_traffic_B
 from tests.parallel.partitions.schemes import (
     assert_matches_whole,

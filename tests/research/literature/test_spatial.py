@@ -11,7 +11,7 @@ from torch import nn
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.parallel.partitions.tensor.dry_run import plan_tensor_partition
+from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
 from manyhands.research.literature.spatial import RowWindow, compute_tile_bounds, get_row_window, halo_traffic_B
 from manyhands.tasks.models.architectures.cnn import cnn
 from tests.matrices import halved

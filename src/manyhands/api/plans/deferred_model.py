@@ -20,7 +20,7 @@ from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.api.tasks.user_objects import build_within_limits, build_without_values, count_parameters_B
 from manyhands.communication import get_transport
 from manyhands.launch import environment
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.tasks import models
 from manyhands.tasks.data.loaders.random_state import SeededScope
 from manyhands.tasks.models.deferred.initial import InitialValues, share_zeros
@@ -141,7 +141,7 @@ class LargeModelPlanner:
         decision.complete(launched=self._launched)
         cut, whole = build_cut(decision.plan), on_meta.state_dict()
         for rank in {0, decision.plan.workers - 1}:
-            part, comm = copy_model(on_meta), DryRunCommunicator.from_mesh(decision.plan.mesh, rank)
+            part, comm = copy_model(on_meta), MockCommunicator.from_mesh(decision.plan.mesh, rank)
             blocks = cut.divide(part, make_workload(decision.task, decision.splits.train), comm).blocks
             for name, p in part.named_parameters():
                 if name not in initial or take_local_shard(whole[name], name, blocks).shape != p.shape:

@@ -44,7 +44,7 @@ from manyhands.engine.blocks import find_blocks
 from manyhands.engine.native import runs_in_blocks
 from manyhands.engine.tape import MAX_IDLE_ARENA_B
 from manyhands.parallel.interfaces import Strategy
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import PipelineAction, count_stage_peak_in_flight
 from manyhands.planning.prediction.auto.engine_choice import find_chain_gain
 from manyhands.planning.prediction.large.layout import PlanLayout, is_on_meta
@@ -184,7 +184,7 @@ class _MemoryEstimator:
         test = self.splits.test
         loss = losses.build(self.task.loss)
         stages = self.cut.build_stages(
-            self.model, make_workload(self.task, train), DryRunCommunicator.from_mesh(self.plan.mesh, 0)
+            self.model, make_workload(self.task, train), MockCommunicator.from_mesh(self.plan.mesh, 0)
         )
         at_once = -(-self.rows // self.micro_batches)
         micro_batch = take_largest(train, at_once)

@@ -15,10 +15,10 @@ from manyhands.communication.autograd_collectives import compute_shard_lengths
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, Problem
 from manyhands.parallel.interfaces import PlanContext
-from manyhands.parallel.partitions.common.single_rank import DryRunCommunicator, use_process_alone
+from manyhands.parallel.partitions.common.single_rank import MockCommunicator, use_process_alone
 from manyhands.parallel.partitions.cut import Cut, LocalPartition, RankOutline, Workload, make_whole_tensor_problem
 from manyhands.parallel.partitions.data_parallel import DataParallelCut
-from manyhands.parallel.partitions.tensor.dry_run import TensorPartition, dry_run_scheme
+from manyhands.parallel.partitions.tensor.planner import TensorPartition, verify_scheme
 from manyhands.research.literature.one_weird_trick.network import SplitNetwork, split_network
 from manyhands.research.literature.one_weird_trick.replica import SplitNetworkReplica
 
@@ -118,7 +118,7 @@ class OneWeirdTrick(DataParallelCut):
         """Try the partition on ``inputs`` without changing ``model``, and return it. Raises `BadInput` if it fails."""
         size = self.asked.mesh["data"]
         text = str(self.asked.tensor)
-        return dry_run_scheme(
+        return verify_scheme(
             model, functools.partial(self._split, inputs=inputs), size, inputs, text=text, same_rng=False
         )
 
@@ -149,6 +149,6 @@ class OneWeirdTrick(DataParallelCut):
         counts = compute_shard_lengths(images, mesh.size)
         for rank in ranks:
             part = copy_model(model)
-            network = self._split(part, DryRunCommunicator.from_mesh(mesh, rank), workload.sample[0])
+            network = self._split(part, MockCommunicator.from_mesh(mesh, rank), workload.sample[0])
             division = LocalPartition(SplitNetworkReplica, network.blocks)
             yield RankOutline(rank, part, division, network.sent_B(counts, rank))
