@@ -9,9 +9,10 @@ import sys
 from datetime import timedelta
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.progress import MofNCompleteColumn, TimeElapsedColumn
 
 from manyhands._internal.reports.formatting import format_number, format_seconds
+from manyhands._internal.reports.progress_bar import ProgressBar
 from manyhands.errors import escape_controls
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.metrics import parse_metrics
@@ -35,23 +36,19 @@ class SweepProgress(TrialQueue):
         self._ended = self._failed = 0
         self._total_s = 0.0
         console = Console(stderr=True)
-        self._bar = Progress(
-            *(BarColumn(bar_width=20), MofNCompleteColumn(), TimeElapsedColumn(), TextColumn("{task.description}")),
-            console=console,
-            auto_refresh=False,  # which would take a thread
-            transient=True,
-            disable=not console.is_interactive,
+        columns = MofNCompleteColumn(), TimeElapsedColumn()
+        # Refreshing by itself would take a thread.
+        self._bar = ProgressBar(
+            console, len(self.missing), *columns, auto_refresh=False, disable=not console.is_interactive
         )
-        self._task = self._bar.add_task("", total=len(self.missing))
 
     def __enter__(self) -> SweepProgress:
         self._bar.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if not self._bar.disable:
-            with contextlib.suppress(OSError):  # the terminal was closed
-                self._bar.stop()
+        with contextlib.suppress(OSError):  # the terminal was closed
+            self._bar.stop()
 
     def note_result(self, record: TrialRecord) -> None:
         """Print a trial's line, and its warnings unless another trial has had them."""
@@ -79,10 +76,10 @@ class SweepProgress(TrialQueue):
         self.show(len(held))
 
     def show(self, running: int) -> None:
-        """Redraw the bar, while so many trials run."""
+        """Redraw the bar, with the number of trials that are ``running``."""
         parts = [f"{running} running", *[f"{self._failed} failed"] * bool(self._failed)]
         if self._ended and running:
             rounds = math.ceil((len(self.missing) - self._ended) / running)
             parts.append(f"about {timedelta(seconds=round(rounds * self._total_s / self._ended))} left")
         with contextlib.suppress(OSError):
-            self._bar.update(self._task, completed=self._ended, description=", ".join(parts), refresh=True)
+            self._bar.show(completed=self._ended, description=", ".join(parts), refresh=True)

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from typing import Self, SupportsFloat
 
 from rich.console import Console
-from rich.progress import BarColumn, TextColumn
-from rich.progress import Progress as Bar
+
+from manyhands._internal.reports.progress_bar import ProgressBar
 
 logger = logging.getLogger(__name__)
 
@@ -50,12 +50,15 @@ class Progress:
         self._marks = deque([(self._began, first_step, 0)], maxlen=SPEED_WINDOW)
         self._last: tuple[int, int, int, SupportsFloat] | None = None
         self._console = console or Console(stderr=True)
-        self._bar: Bar | None = None
-        self._every_s, self._next = LINE_EVERY_S, math.inf
+        # No refreshing thread beside the workers, and the user's own standard output stays where it is.
+        self._bar = ProgressBar(
+            self._console, total_steps or None, auto_refresh=False, redirect_stdout=False, redirect_stderr=takes_stderr
+        )
+        self._every_s = LINE_EVERY_S if self._bar.disable else BAR_EVERY_S
+        self._next = math.inf
         if rank == 0:
-            if self._console.is_terminal and not self._console.is_dumb_terminal:
-                self._every_s = BAR_EVERY_S
-                self._bar = _start_bar(self._console, total_steps or None, first_step, takes_stderr)
+            self._bar.show(description="starting", completed=first_step)
+            self._bar.start()
             self._next = self._began + self._every_s
 
     def update(self, step: int, epoch: int, samples: int, loss: SupportsFloat) -> None:
@@ -102,14 +105,13 @@ class Progress:
         left_s = (self._total - step) * elapsed_s / max(step - step_then, 1e-9)
         state = self._format_status(step, epoch, float(loss), (samples - samples_then) / elapsed_s)
         text = f"{state}  {_format_duration(left_s)} left" if self._total and step > step_then else state
-        if self._bar is None:
+        if self._bar.disable:
             self._print_line(text)
         else:
-            self._bar.update(self._bar.task_ids[0], completed=step, description=text, refresh=True)
+            self._bar.show(completed=step, description=text, refresh=True)
 
     def _finish(self) -> None:
-        if self._bar is not None:
-            self._bar.stop()
+        self._bar.stop()
         if self._last is not None:
             step, epoch, samples, loss = self._last
             elapsed_s = max(time.monotonic() - self._began, 1e-9)
@@ -139,8 +141,8 @@ class SampleProgress(Progress):
 
     def count(self, done: int, total: int = 0) -> None:
         """Update the number of samples that are done, and that of all if it is known."""
-        if total != self._total and self._bar is not None:
-            self._bar.update(self._bar.task_ids[0], total=total)
+        if total != self._total:
+            self._bar.show(total=total)
         self._total = total
         self.update(done, 0, done, 0.0)
 
@@ -156,22 +158,6 @@ class SampleProgress(Progress):
 def format_rate(rate: float) -> str:
     """Format a speed as an integer, or with two digits if it is low."""
     return f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
-
-
-def _start_bar(console: Console, total_steps: int | None, first_step: int, takes_stderr: bool) -> Bar:
-    # No refreshing thread beside the workers, and the user's own standard output stays where it is.
-    bar = Bar(
-        BarColumn(bar_width=20),
-        TextColumn("{task.description}", markup=False),
-        console=console,
-        auto_refresh=False,
-        transient=True,
-        redirect_stdout=False,
-        redirect_stderr=takes_stderr,
-    )
-    bar.add_task("starting", total=total_steps, completed=first_step)
-    bar.start()
-    return bar
 
 
 def _format_duration(seconds: float) -> str:

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, ProgressColumn, Task, TextColumn, TimeElapsedColumn
-from rich.progress import Progress as Bar
+from rich.progress import MofNCompleteColumn, RenderableColumn, TimeElapsedColumn
 from rich.text import Text
 
+from manyhands._internal.reports.progress_bar import ProgressBar
 from manyhands.errors import escape_controls
 from manyhands.research.studies.store import Row
 
@@ -49,16 +49,8 @@ class RemainingTimeEstimator:
         total = sum(n_runs * means.get(cell, other) for cell, n_runs in self._left.items())
         return max(0.0, min(self._began + total, self._end) - self._clock())
 
-
-class _RemainingTimeColumn(ProgressColumn):
-    max_refresh = 0.5
-
-    def __init__(self, left: RemainingTimeEstimator) -> None:
-        self._seconds = left.seconds
-        super().__init__()
-
-    def render(self, task: Task) -> Text:
-        seconds = self._seconds()
+    def __rich__(self) -> Text:
+        seconds = self.seconds()
         shown = "-:--:--" if seconds is None else str(timedelta(seconds=round(seconds)))
         return Text(f"left {shown}", style="progress.remaining")
 
@@ -69,47 +61,33 @@ class StudyProgress:
     def __init__(self, cells: Sequence[str], console: Console | None, most_s: float | None = None) -> None:
         self._runs, self._ended, self._failed = len(cells), 0, 0
         self._left = RemainingTimeEstimator(cells, most_s=most_s)
-        self._console = console
-        self._bar: Bar | None = None
-        if console is not None and console.is_terminal and not console.is_dumb_terminal:
-            self._bar = Bar(
-                BarColumn(bar_width=20),
-                MofNCompleteColumn(),
-                TimeElapsedColumn(),
-                _RemainingTimeColumn(self._left),
-                TextColumn("{task.description}", markup=False),
-                console=console,
-                transient=True,
-            )
-            self._bar.add_task("", total=self._runs)
+        self._console = console or Console(quiet=True, force_terminal=False)
+        columns = MofNCompleteColumn(), TimeElapsedColumn(), RenderableColumn(self._left)
+        self._bar = ProgressBar(self._console, self._runs, *columns)
 
     def begin_run(self, name: str) -> None:
         """Show that the run ``name`` has started."""
         self._left.begin_run()
-        if self._bar is not None:
-            failed = f"{self._failed} failed · " if self._failed else ""
-            self._bar.update(self._bar.task_ids[0], description=escape_controls(failed + name))
+        failed = f"{self._failed} failed · " if self._failed else ""
+        self._bar.show(description=escape_controls(failed + name))
 
     def end_run(self, name: str, row: Row) -> None:
         """Show that the run ``name`` has ended with the result ``row``."""
         self._left.end_run(row.cell)
         self._ended += 1
         self._failed += row.status == "failed"
-        if self._bar is not None:
-            self._bar.update(self._bar.task_ids[0], completed=self._ended)
-        elif self._console is not None:
+        self._bar.show(completed=self._ended)
+        if self._bar.disable:
             width = len(str(self._runs))
             line = f"[{self._ended:{width}}/{self._runs}] {name}: {_describe_outcome(row)}"
             self._console.print(Text(escape_controls(line)), soft_wrap=True)
 
     def __enter__(self) -> StudyProgress:
-        if self._bar is not None:
-            self._bar.start()
+        self._bar.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._bar is not None:
-            self._bar.stop()
+        self._bar.stop()
 
 
 def _describe_outcome(row: Row) -> str:
