@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 
 from manyhands._internal.host import cpus, futex, memory_file, system
@@ -189,11 +190,13 @@ def _check_machine() -> Iterator[DoctorFinding]:
 
 
 def _check_memory() -> Iterator[DoctorFinding]:
-    total_B, free_B = read_system_memory()
-    if total_B:
-        yield DoctorFinding("memory", f"{_format_gb(free_B)} free of {_format_gb(total_B)}")
-    elif usable_B := get_usable_memory_B():
-        yield DoctorFinding("memory", _format_gb(usable_B))
+    try:
+        memory = psutil.virtual_memory()
+    except OSError:  # /proc is not mounted
+        if usable_B := get_usable_memory_B():
+            yield DoctorFinding("memory", _format_gb(usable_B))
+    else:
+        yield DoctorFinding("memory", f"{_format_gb(memory.available)} free of {_format_gb(memory.total)}")
     if limit_B := read_memory_limit_B():
         yield DoctorFinding("memory limit", f"{_format_gb(limit_B)} by the control group")
     if room := get_shm_space():
@@ -225,15 +228,6 @@ def _check_memfd() -> DoctorFinding:
             cure=f"only the shared transport needs it; {choose_default_transport()} is used instead",
         )
     return DoctorFinding("memfd", "available", ok=True)
-
-
-def read_system_memory() -> tuple[int, int]:
-    """Read the total and the available memory in bytes; both are 0 if the system does not report them."""
-    try:
-        lines = dict(line.split(":", 1) for line in Path("/proc/meminfo").read_text().splitlines())
-        return int(lines["MemTotal"].split()[0]) * 1024, int(lines["MemAvailable"].split()[0]) * 1024
-    except (OSError, KeyError, ValueError):
-        return 0, 0
 
 
 def _format_gb(value: float) -> str:
