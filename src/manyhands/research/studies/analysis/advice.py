@@ -37,6 +37,7 @@ from manyhands.research.studies.analysis.plan_stats import (
     PlanStats,
     RunKey,
     average_by_seed,
+    estimate_geometric_mean,
     estimate_mean,
     estimate_paired_ratio,
     group_by_task,
@@ -48,6 +49,7 @@ from manyhands.research.studies.analysis.primary_metric import (
     select_final_metric,
     to_score,
 )
+from manyhands.research.studies.fits import Estimate
 from manyhands.training.task import DEFAULT_EPOCHS, Task
 
 LearningOutcome = Literal["as much", "less", "unknown"]
@@ -74,6 +76,11 @@ class LearningTarget:
         sign = "minus" if to_score(self.scale, 1) > 0 else "plus"
         return f"what every run of one process at batch {self.batch} reached at its end, {sign} {allowance}"
 
+    @property
+    def sentence(self) -> str:
+        """The target and its explanation, as reports state them."""
+        return f"Target: {self}, {self.why}."
+
 
 @dataclass(frozen=True)
 class PlanAssessment:
@@ -96,6 +103,15 @@ class PlanAssessment:
     def undisturbed_seconds(self) -> Mapping[RunKey, float]:
         """The time to the target per run, without runs slowed by background load, which would distort a mean."""
         return self.plan.filter_undisturbed(self.seconds)
+
+    @property
+    def time_s(self) -> Estimate | None:
+        """The geometric mean time to the target; None if the plan is oversubscribed or any run missed the target.
+
+        Averaging only the runs that reached the target would leave out the slowest.
+        """
+        is_timed = self.reached and not self.plan.oversubscribed
+        return estimate_geometric_mean(self.undisturbed_seconds) if is_timed else None
 
 
 @dataclass(frozen=True)

@@ -224,13 +224,9 @@ def _with_speed_up(line: CellSummary, bases: Sequence[CellSummary]) -> CellSumma
 def _find_baseline(line: CellSummary, bases: Sequence[CellSummary]) -> CellSummary | None:
     if line.measured is None:
         return None
-    candidates = [
-        other
-        for other in bases
-        if BATCH_PER_WORKER in line.cell.task
-        or (other.measured is not None and other.measured.global_batch == line.measured.global_batch)
-    ]
-    return min(candidates, key=lambda other: _compute_plan_distance(line, other), default=None)
+    if BATCH_PER_WORKER not in line.cell.task:
+        bases = [base for base in bases if base.measured and base.measured.global_batch == line.measured.global_batch]
+    return min(bases, key=lambda base: _compute_plan_distance(line, base), default=None)
 
 
 def _task_key(line: CellSummary) -> frozenset[tuple[str, object]]:

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from manyhands._internal.reports.document import Analysis, AnalysisTable, Chart, Point, Series
 from manyhands._internal.reports.formatting import MISSING_VALUE, format_bytes, format_count, format_ms, format_seconds
@@ -25,7 +24,6 @@ from manyhands.research.studies.analysis.curves import select_curve_metric
 from manyhands.research.studies.analysis.plan_stats import (
     MAX_INTERVAL_RATIO,
     SPEED_TOLERANCE,
-    RunKey,
     collect_plan_stats,
     estimate_geometric_mean,
     estimate_paired_ratio,
@@ -105,13 +103,13 @@ def describe_recommendation(advice: PlanRecommendation) -> str:
 def _describe_plan_time(chosen: PlanAssessment, advice: PlanRecommendation) -> str:
     if advice.target is None:
         return f": {chosen.plan.samples_per_s:,.0f} samples a second"
-    return f": it reaches {advice.target} in {format_seconds(_compute_mean(chosen.undisturbed_seconds))} of training"
+    return f": it reaches {advice.target} in {_format_time(chosen)} of training"
 
 
 def _describe_baseline_time(alone: PlanAssessment, advice: PlanRecommendation) -> str:
     if advice.target is None:
         return f", {alone.plan.samples_per_s:,.0f} samples a second"
-    return f", {format_seconds(_compute_mean(alone.undisturbed_seconds))} to {advice.target}"
+    return f", {_format_time(alone)} to {advice.target}"
 
 
 def _format_gain(assessment: PlanAssessment) -> str:
@@ -243,11 +241,8 @@ def _format_final_metric(assessment: PlanAssessment, advice: PlanRecommendation)
 
 
 def _describe_method(advice: PlanRecommendation) -> list[str]:
-    notes = []
-    if advice.target is not None:
-        notes.append(f"Target: {advice.target}, {advice.target.why}.")
-    else:
-        notes.append("There is no target to reach, so that plans are compared only by samples a second.")
+    no_target = "There is no target to reach, so that plans are compared only by samples a second."
+    notes = [no_target if advice.target is None else advice.target.sentence]
     if at_once := [candidate for candidate in advice.judged if _has_reached_at_first_evaluation(candidate)]:
         notes.append(
             f"{format_count(len(at_once), 'plan')} had already reached the target at the first evaluation, so that the "
@@ -299,12 +294,10 @@ def build_comparison_table(advice: PlanRecommendation, lines: Sequence[CellSumma
     ]
     note = "There is no single process to compare with. "
     if advice.alone is not None:
-        note = (
-            f"Speed-up and gain compare with the best single process, {advice.alone.plan.name}: in samples a second, "
-        )
-        note += "and in time to the target. " + ("This task has no target. " if advice.target is None else "")
+        note = f"Speed-up and gain compare with the best single process, {advice.alone.plan.name}: in samples a second"
+        note += ", and in time to the target. " + ("This task has no target. " if advice.target is None else "")
     if advice.target is not None:
-        note += f"Target: {advice.target}, {advice.target.why}. "
+        note += f"{advice.target.sentence} "
     note += (
         "In brackets: 95 % intervals by Student's t, over the means of three or more seeds, else over runs; that of "
         "the gain is widened, as the best of several plans was picked. [?]: the runs are too few or differ too much, "
@@ -317,7 +310,6 @@ def build_comparison_table(advice: PlanRecommendation, lines: Sequence[CellSumma
 
 def _build_row(assessment: PlanAssessment, advice: PlanRecommendation) -> tuple[str, ...]:
     plan, alone, final = assessment.plan, advice.alone, assessment.mean_final
-    timed = assessment.reached and not plan.oversubscribed
     return (
         plan.name,
         format_ms(plan.step_s),
@@ -328,9 +320,7 @@ def _build_row(assessment: PlanAssessment, advice: PlanRecommendation) -> tuple[
         _format_estimate(estimate_geometric_mean(assessment.samples), "{:,.0f}".format)
         if assessment.reached
         else "not reached",
-        _format_estimate(estimate_geometric_mean(assessment.undisturbed_seconds), format_seconds)
-        if timed
-        else MISSING_VALUE,
+        _format_estimate(assessment.time_s, format_seconds),
         _format_estimate(assessment.gain, unit="×"),
         format_bytes(plan.sent_B_per_step),
         format_bytes(plan.peak_memory_B),
@@ -363,9 +353,8 @@ def _format_estimate(estimate: Estimate | None, text: Callable[[float], str] = "
     return f"{value} [{'?' if is_too_wide(estimate) else estimate.format_range(text)}]"
 
 
-def _compute_mean(values: Mapping[RunKey, float]) -> float:
-    mean = estimate_geometric_mean(values)
-    return mean.value if mean is not None else statistics.fmean(values.values())
+def _format_time(assessment: PlanAssessment) -> str:
+    return format_seconds(assessment.time_s.value if assessment.time_s else 0.0)
 
 
 # -- the chart ---------------------------------------------------------------------------------------------------------
@@ -374,25 +363,22 @@ def _compute_mean(values: Mapping[RunKey, float]) -> float:
 def plot_time_to_target(advice: PlanRecommendation) -> tuple[Chart, ...]:
     """Plot each plan's training time to the target, fastest first."""
     target = advice.target
-    if target is None:
-        return ()
-    timed = [candidate for candidate in advice.judged if not candidate.plan.oversubscribed]
-    means = [(j, mean) for j in timed if j.reached and (mean := estimate_geometric_mean(j.undisturbed_seconds))]
+    means = [(candidate, mean) for candidate in advice.judged if (mean := candidate.time_s)]
     shown = sorted(means, key=lambda pair: pair[1].value)
-    if not shown:
+    if target is None or not shown:
         return ()
     first, time = shown[0]
     goal = str(target)
     title = f"{first.plan.name} reaches {goal} first, after {format_seconds(time.value)} of training"
     if advice.alone is not None and advice.alone is not first:
-        title += f"; the best single process needs {format_seconds(_compute_mean(advice.alone.undisturbed_seconds))}"
+        title += f"; the best single process needs {_format_time(advice.alone)}"
         title += ", which is no clear difference" if first is advice.fastest and advice.use is not first else ""
     subject = f"time to {goal}"
     title = (
         f"{subject}, from doubtful runs" if advice.objection else headlines.choose_title(title, subject, [first.plan])
     )
-    missing = [candidate for candidate in timed if not candidate.reached]
-    note = f"Target: {goal}, {target.why}. Geometric means over runs with Student's 95 % interval; lower is better."
+    missing = [candidate for candidate in advice.judged if not candidate.reached and not candidate.plan.oversubscribed]
+    note = f"{target.sentence} Geometric means over runs with Student's 95 % interval; lower is better."
     if missing:
         note += f" Left out: {format_count(len(missing), 'plan')} that did not reach it in every run."
     kept = sorted(shown, key=lambda pair: pair[0] is not advice.alone)[:MAX_BARS]

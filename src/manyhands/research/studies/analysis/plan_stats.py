@@ -18,7 +18,7 @@ from manyhands._internal.reports.formatting import format_count
 from manyhands._internal.statistics import estimate_student_mean
 from manyhands.parallel.interfaces import StepParts
 from manyhands.research.studies.analysis.cell_summary import CellSummary, compute_field_medians, prefer_undisturbed
-from manyhands.research.studies.analysis.primary_metric import ACCURACY, MetricName, get_final_value
+from manyhands.research.studies.analysis.primary_metric import MetricName, get_final_value
 from manyhands.research.studies.fits import Estimate
 from manyhands.research.studies.grid import BATCH_PER_WORKER
 from manyhands.research.studies.store import Row
@@ -118,11 +118,6 @@ class PlanStats:
     def peak_memory_B(self) -> int:
         """The largest peak memory of any run, in bytes."""
         return max(m.peak_memory_B for m in (r.measurement for r in self.rows.values()) if m is not None)
-
-    @property
-    def accuracies(self) -> dict[RunKey, float]:
-        """Final accuracy of each run; empty if the task has no accuracy."""
-        return self.get_final_values(ACCURACY)
 
     def get_final_values(self, scale: MetricName | None) -> dict[RunKey, float]:
         """Return the final value of the metric for each run that has one."""

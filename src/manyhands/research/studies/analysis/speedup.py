@@ -13,7 +13,6 @@ from __future__ import annotations
 import dataclasses
 import statistics
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from manyhands._internal.reports.document import Analysis, AnalysisTable, Chart, Point, Series
 from manyhands._internal.reports.formatting import MISSING_VALUE, format_count, format_ms, format_seconds
@@ -31,7 +30,6 @@ from manyhands.research.studies.analysis.plan_stats import (
     PairedRatio,
     PlanStats,
     collect_plan_stats,
-    estimate_geometric_mean,
     is_too_wide,
 )
 from manyhands.research.studies.analysis.primary_metric import format_metric_name, format_metric_value, get_metric_axis
@@ -47,20 +45,6 @@ from manyhands.training.plan.engines import EAGER
 MAX_NAMED_TIES = 3
 
 
-@dataclass(frozen=True, eq=False)
-class PlanResult:
-    """A plan's runs, its time to the target and its speed-up; either is None where the runs do not give it."""
-
-    runs: PlanAssessment
-    time_s: Estimate | None
-    speedup: PairedRatio | None = None
-
-    @property
-    def plan(self) -> PlanStats:
-        """The plan's statistics and the results of its training runs."""
-        return self.runs.plan
-
-
 def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> Analysis:
     """Compare each plan's time to the target with that of the study's first plan."""
     trained = [line for line in lines if line.cell.measure == "train"]
@@ -68,7 +52,7 @@ def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> 
     plans = [_rename(plan, labels) for plan in collect_plan_stats(trained, rows)]
     advice = recommend_plan(plans)
     target = advice.target
-    results = [PlanResult(runs, _mean_time_s(runs)) for runs in advice.judged]
+    results = [dataclasses.replace(result, gain=None) for result in advice.judged]  # gains here are over the baseline
     baseline = next((r for r in results if r.plan.lines[0].cell.plan_key == study.cells()[0].plan_key), None)
     if baseline is None or target is None:
         reason = (
@@ -80,7 +64,7 @@ def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> 
     best = _find_best(results)
     tied = _list_ties(best, results) if best else []
     best = min(tied, key=lambda r: (r is baseline, r.plan.workers), default=None)  # of equals, the first and smallest
-    is_faster = best is not None and best.speedup is not None and best.speedup.value > 1 and baseline not in tied
+    is_faster = best is not None and best.gain is not None and best.gain.value > 1 and baseline not in tied
     headline = _describe_best(best, tied, results, baseline, target)
     ties = _describe_ties([r.plan.name for r in tied if r is not best and is_faster])
     caveats = [*sentences.describe_failures(trained), *_list_caveats(study, trained, results), *ties]
@@ -98,7 +82,7 @@ def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> 
             *simulated_cells.plot_simulated_speed_ups(lines),
         ),
         command=format_train_command(best.plan) if best and is_faster else "",
-        notes=(f"Target: {target}, {target.why}.", *simulated_cells.describe_simulations(lines)),
+        notes=(target.sentence, *simulated_cells.describe_simulations(lines)),
         tables=(_build_table(results, baseline, target, rows),),
         brief=(headline, *caveats[:2]),
         plan_names=tuple(result.plan.name for result in results if result is not baseline),
@@ -110,35 +94,27 @@ def _rename(plan: PlanStats, labels: dict[str, str]) -> PlanStats:
     return plan if label is None else dataclasses.replace(plan, name=label, short=label)
 
 
-def _mean_time_s(runs: PlanAssessment) -> Estimate | None:
-    """Return a plan's geometric mean time to the target; None if it is oversubscribed or any run missed the target.
-
-    Averaging only the runs that reached the target would leave out the slowest.
-    """
-    return estimate_geometric_mean(runs.undisturbed_seconds) if runs.reached and not runs.plan.oversubscribed else None
-
-
-def _add_speedup(result: PlanResult, baseline: PlanResult) -> PlanResult:
+def _add_speedup(result: PlanAssessment, baseline: PlanAssessment) -> PlanAssessment:
     if result.time_s is None or baseline.time_s is None:
         return result
-    speedup = result.plan.compute_ratio_to(baseline.plan, baseline.runs.seconds, result.runs.seconds, plans=1)
-    return dataclasses.replace(result, speedup=speedup)
+    speedup = result.plan.compute_ratio_to(baseline.plan, baseline.seconds, result.seconds, plans=1)
+    return dataclasses.replace(result, gain=speedup)
 
 
-def _find_best(results: Sequence[PlanResult]) -> PlanResult | None:
+def _find_best(results: Sequence[PlanAssessment]) -> PlanAssessment | None:
     """Return the plan with the largest speed-up among the most often run; ignore those slowed by background load."""
-    candidates = [((len(r.plan.rows), r.speedup.value), r) for r in results if r.speedup and not r.speedup.disturbed]
+    candidates = [((len(r.plan.rows), r.gain.value), r) for r in results if r.gain and not r.gain.disturbed]
     return max(candidates, key=lambda pair: pair[0])[1] if candidates else None
 
 
-def _list_ties(best: PlanResult, results: Sequence[PlanResult]) -> list[PlanResult]:
+def _list_ties(best: PlanAssessment, results: Sequence[PlanAssessment]) -> list[PlanAssessment]:
     """Return ``best`` and the plans whose times its runs cannot tell from its own, in the study's order."""
 
-    def is_tie(other: PlanResult) -> bool:
-        is_disturbed = other.speedup is not None and other.speedup.disturbed
+    def is_tie(other: PlanAssessment) -> bool:
+        is_disturbed = other.gain is not None and other.gain.disturbed
         if other.time_s is None or is_disturbed or len(other.plan.rows) < len(best.plan.rows):
             return False
-        ratio = best.plan.compute_ratio_to(other.plan, other.runs.seconds, best.runs.seconds, plans=1)
+        ratio = best.plan.compute_ratio_to(other.plan, other.seconds, best.seconds, plans=1)
         return ratio is not None and (bool(ratio.contains(1.0)) or abs(ratio.value - 1) <= SPEED_TOLERANCE)
 
     return [r for r in results if r is best or is_tie(r)]
@@ -148,26 +124,26 @@ def _list_ties(best: PlanResult, results: Sequence[PlanResult]) -> list[PlanResu
 
 
 def _describe_best(
-    best: PlanResult | None,
-    tied: Sequence[PlanResult],
-    results: Sequence[PlanResult],
-    baseline: PlanResult,
+    best: PlanAssessment | None,
+    tied: Sequence[PlanAssessment],
+    results: Sequence[PlanAssessment],
+    baseline: PlanAssessment,
     target: LearningTarget,
 ) -> str:
-    if not baseline.runs.reached:
+    if not baseline.reached:
         return f"No speed-up can be given: {baseline.plan.name} did not reach {target} in every run."
-    if best is None or best.speedup is None:
+    if best is None or best.gain is None:
         if baseline.plan.noisy:
             return f"No speed-up can be given: {headlines.DISTURBED_TEXT}."
         return f"No speed-up can be given: no other plan has undisturbed runs that all reached {target}."
     name = "PyTorch" if baseline.plan.lines[0].engine == EAGER and baseline.plan.alone else "the baseline"
-    text = f"reaches {target} {_format_speedup(best.speedup)} as fast as {name}"
-    if best.speedup.value <= 1 or baseline in tied:
-        verdict = "No plan is faster" if best.speedup.value <= 1 else "No clear gain"
+    text = f"reaches {target} {_format_speedup(best.gain)} as fast as {name}"
+    if best.gain.value <= 1 or baseline in tied:
+        verdict = "No plan is faster" if best.gain.value <= 1 else "No clear gain"
     else:
         verdict = "Tied for fastest" if len(tied) > 1 else "Fastest"
-    if any(r.speedup and r.speedup.value > best.speedup.value and r not in tied for r in results):
-        verdict += f" over {format_count(best.speedup.pairs, 'run')}"
+    if any(r.gain and r.gain.value > best.gain.value and r not in tied for r in results):
+        verdict += f" over {format_count(best.gain.pairs, 'run')}"
     return f"{verdict}: {best.plan.name} {text}."
 
 
@@ -176,7 +152,7 @@ def _describe_ties(others: Sequence[str]) -> list[str]:
     return [f"The runs cannot tell it from {names}."] if others else []
 
 
-def _list_caveats(study: Study, lines: Sequence[CellSummary], results: Sequence[PlanResult]) -> list[str]:
+def _list_caveats(study: Study, lines: Sequence[CellSummary], results: Sequence[PlanAssessment]) -> list[str]:
     caveats = []
     planned = {cell.plan_key for cell in study.cells() if cell.measure == "train"}
     if missing := planned - {line.cell.plan_key for line in lines}:
@@ -200,7 +176,7 @@ def _format_speedup(speedup: PairedRatio) -> str:
 
 
 def _build_table(
-    results: Sequence[PlanResult], baseline: PlanResult, target: LearningTarget, rows: Sequence[Row]
+    results: Sequence[PlanAssessment], baseline: PlanAssessment, target: LearningTarget, rows: Sequence[Row]
 ) -> AnalysisTable:
     head = ("plan", "workers", "engine", format_metric_name(target.scale), "time", "speed-up", "step, ms", "predicted")
     body = tuple(_build_row(result, target, is_baseline=result is baseline) for result in results)
@@ -218,20 +194,20 @@ def _build_table(
     return AnalysisTable(title, head, body, note)
 
 
-def _build_row(result: PlanResult, target: LearningTarget, *, is_baseline: bool) -> tuple[str, ...]:
-    plan, final = result.plan, result.runs.mean_final
+def _build_row(result: PlanAssessment, target: LearningTarget, *, is_baseline: bool) -> tuple[str, ...]:
+    plan, final = result.plan, result.mean_final
     predicted_s = next((line.predicted_step_s for line in plan.lines if line.predicted_step_s is not None), None)
     if result.time_s is not None:
         time = format_seconds(result.time_s.value)
     else:
-        time = "too few cores" if result.runs.reached else f"missed in {len(plan.rows) - len(result.runs.seconds)}"
+        time = "too few cores" if result.reached else f"missed in {len(plan.rows) - len(result.seconds)}"
     return (
         plan.name,
         str(plan.workers),
         plan.lines[0].engine or MISSING_VALUE,
         MISSING_VALUE if final is None else format_metric_value(final, target.scale),
         time,
-        "baseline" if is_baseline else MISSING_VALUE if result.speedup is None else _format_speedup(result.speedup),
+        "baseline" if is_baseline else MISSING_VALUE if result.gain is None else _format_speedup(result.gain),
         format_ms(plan.step_s),
         MISSING_VALUE if predicted_s is None else format_ms(predicted_s),
     )
@@ -240,7 +216,7 @@ def _build_row(result: PlanResult, target: LearningTarget, *, is_baseline: bool)
 # -- charts ------------------------------------------------------------------------------------------------------------
 
 
-def _plot_curves(results: Sequence[PlanResult], target: LearningTarget) -> tuple[Chart, ...]:
+def _plot_curves(results: Sequence[PlanAssessment], target: LearningTarget) -> tuple[Chart, ...]:
     """Plot one run of each plan: runs end at different steps, so their mean would stop short of the target."""
     axis, unit = get_metric_axis(target.scale)
     series = []
@@ -258,15 +234,15 @@ def _plot_curves(results: Sequence[PlanResult], target: LearningTarget) -> tuple
     return (Chart(charts.slugify(name, "over time"), title, "training, s", axis, tuple(series), note=note),)
 
 
-def _find_median_run(result: PlanResult) -> Row:
-    times_s = result.runs.undisturbed_seconds
+def _find_median_run(result: PlanAssessment) -> Row:
+    times_s = result.undisturbed_seconds
     if not times_s:
         return next(iter(result.plan.rows.values()))
     median_s = statistics.median_high(times_s.values())
     return next(result.plan.rows[run] for run, time_s in times_s.items() if time_s == median_s)
 
 
-def _plot_times(results: Sequence[PlanResult], target: LearningTarget) -> tuple[Chart, ...]:
+def _plot_times(results: Sequence[PlanAssessment], target: LearningTarget) -> tuple[Chart, ...]:
     times_s = {r.plan.name: Estimate(t.value) if is_too_wide(t) else t for r in results if (t := r.time_s)}
     bars = sorted((Point.at(name, time_s) for name, time_s in times_s.items()), key=lambda point: point.y)
     if len(bars) < 2:
