@@ -12,12 +12,13 @@ from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_given_options, start_fork_server
 from manyhands.cli.arguments.shared_options import (
+    add_integer,
+    add_number,
     add_option,
     add_progress_option,
     add_switch,
     add_task_fields,
 )
-from manyhands.cli.arguments.values import parse_finite_float, parse_integer
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 
@@ -33,17 +34,14 @@ def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands study`` to the parser."""
     parser.add_argument("name", nargs="?", default=None, metavar="NAME|FILE.toml", help="a built-in study, or a file")
     add_option(parser, "--out", "DIR", "folder for rows and report; a study that has rows there continues", Path)
-    add_option(
-        parser, "--repeats", "N", "runs of each plan, unless its grid sets this (default: the study's)", parse_integer
-    )
-    add_option(parser, "--workers", "N", "largest number of workers (default: the study's)", parse_integer)
+    add_integer(parser, "--repeats", "runs of each plan, unless its grid sets this (default: the study's)")
+    add_integer(parser, "--workers", "largest number of workers (default: the study's)")
     add_switch(parser, "--quick", "the short form of a built-in study: what fits into 60 s")
-    add_option(
+    add_number(
         parser,
         "--time-limit",
         "S",
         "end in this many seconds, with fewer plans if necessary",
-        parse_finite_float,
         earlier_name="--budget",
         dest="budget_s",
     )
@@ -91,11 +89,11 @@ def execute(args: argparse.Namespace) -> CommandResult:
 def _estimate_study(args: argparse.Namespace, settings: Mapping[str, Any]) -> CommandResult:
     """Estimate what a study would run and how long that takes."""
     from manyhands._internal.reports.document import Document
-    from manyhands.research.studies import store
-    from manyhands.research.studies.runner import duration, rounds
+    from manyhands.research.studies import lookup, store
+    from manyhands.research.studies.runner import duration
 
     continues = "out" in args and "again" not in args and store.has_rows(args.out)
-    planned_study = rounds.resolve_study(args.name, **settings)
+    planned_study = lookup.find_study(args.name, **settings)
     done = store.find_finished_runs(store.read_rows(args.out), planned_study.cells()) if continues else set()
     estimate = duration.estimate_study(planned_study, done=done, **get_given_options(args, "data_dir"))
     return CommandResult(Document(estimate.lines(), estimate.as_dict()), estimate.exit_code)

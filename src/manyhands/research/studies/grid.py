@@ -205,7 +205,8 @@ class Study:
         for grid in self.grids:
             if grid.repeats is not None:
                 _check_repeats("[grid]", grid.repeats)
-            _check_priority(grid.priority)
+            if type(grid.priority) is not int:
+                raise BadInput(f"priority={grid.priority!r} in [grid]: it must be an integer. E.g. priority = 1.")
             if type(grid.timed) is not bool:
                 raise BadInput(f"timed={grid.timed!r} in [grid]: it must be true or false.")
             if grid.evaluate is not None:
@@ -270,11 +271,6 @@ def _check_repeats(where: str, repeats: object) -> None:
 def _check_seconds(key: str, seconds: float | None) -> None:
     if seconds is not None and not is_positive(seconds):
         raise BadInput(f"{key}={seconds!r} in [study]: it must be a positive number of seconds. E.g. {key} = 600.")
-
-
-def _check_priority(priority: object) -> None:
-    if type(priority) is not int:
-        raise BadInput(f"priority={priority!r} in [grid]: it must be an integer. E.g. priority = 1.")
 
 
 def _check_evaluate(where: str, evaluate: object) -> None:

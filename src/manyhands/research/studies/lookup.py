@@ -1,4 +1,4 @@
-"""Lookup of a study by name or TOML file, with a worker limit and task overrides applied."""
+"""Lookup of a study by name or TOML file, with the changes that its user asks for."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from manyhands._internal import files
-from manyhands._internal.number_checks import is_int_at_least
+from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands._internal.reports.formatting import format_count
 from manyhands.errors import BadInput, UnknownName
 from manyhands.research.studies.grid import Study, Value, apply_overrides, expand_exclusive_keys, parse_study
 from manyhands.research.studies.registry import studies
 from manyhands.research.studies.runner.budget import QUICK_BUDGET_S
+from manyhands.research.studies.runner.simulated_cells import add_simulated_cells
 from manyhands.tasks.data.user_files.spec import complete_file_spec, parse_file_spec
 
 #: For analyses that depend on what their own study varies: the only keys of the task that may be changed.
@@ -28,11 +29,16 @@ def find_study(
     quick: bool = False,
     task: Mapping[str, Value] | None = None,
     data_dir: str | os.PathLike[str] | None = None,
+    repeats: int | None = None,
+    simulate: str | None = None,
+    cluster: str | os.PathLike[str] | None = None,
+    budget_s: float | None = None,
 ) -> Study:
     """Return the study with this name or in this TOML file; by default, the ``default`` study.
 
     ``workers``: the largest number of workers. ``quick``: the short form of a built-in study. ``task`` replaces the
     study's own, key by key, even where a grid varies it. ``data_dir``: where a built-in study may find its data.
+    The other arguments are those of `rounds.run`, which executes this study.
     """
     if workers is not None and not is_int_at_least(workers, 1):
         raise BadInput(f"workers={workers!r}: the largest number of workers must be an integer of at least 1.")
@@ -41,8 +47,22 @@ def find_study(
         study = _build_preset(source, workers, quick=quick, context={"task": task or {}, "data_dir": data_dir})
     else:
         study = _load(source, workers, quick=quick)
-    if not task:
-        return _complete_data_path(study)
+    study = _complete_data_path(_override_task(study, task) if task else study)
+    if budget_s is not None:
+        if not is_positive(budget_s):
+            raise BadInput(f"budget_s={budget_s!r}: it must be a positive number of seconds. E.g. --budget 300.")
+        study = dataclasses.replace(study, budget_s=budget_s, limit_s=None)
+    if simulate is not None:
+        study = add_simulated_cells(study, simulate, "" if cluster is None else os.fspath(cluster))
+    elif cluster is not None:
+        raise BadInput(
+            f"cluster={os.fspath(cluster)!r} without simulate: it is where simulated workers run. Give "
+            "their number, e.g. --simulate 2..1024."
+        )
+    return study if repeats is None else dataclasses.replace(study, repeats=repeats)
+
+
+def _override_task(study: Study, task: Mapping[str, Value]) -> Study:
     changeable = OVERRIDABLE_TASK_KEYS.get(study.analysis)
     for key, value in task.items():
         if changeable is not None and key not in changeable:
@@ -56,7 +76,7 @@ def find_study(
         dataclasses.replace(grid, factors={k: v for k, v in grid.factors.items() if k not in fixed_factors})
         for grid in study.grids
     )
-    return _complete_data_path(dataclasses.replace(study, task=apply_overrides(study.task, task), grids=tuple(grids)))
+    return dataclasses.replace(study, task=apply_overrides(study.task, task), grids=tuple(grids))
 
 
 def _complete_data_path(study: Study) -> Study:
@@ -102,17 +122,11 @@ def _limit_workers(study: Study, workers: int | None) -> Study:
     """Return the study without the plans that have more than ``workers`` workers."""
     if workers is None:
         return study
-    grids = [
-        dataclasses.replace(
-            grid,
-            factors={
-                k: _filter_worker_counts(v, workers) if k == "plan.workers" else v for k, v in grid.factors.items()
-            },
-        )
-        if grid.measure != "simulate"
-        else grid
-        for grid in study.grids
-    ]
+    grids = list(study.grids)
+    for i, grid in enumerate(grids):
+        if grid.measure != "simulate" and "plan.workers" in grid.factors:
+            counts = _filter_worker_counts(grid.factors["plan.workers"], workers)
+            grids[i] = dataclasses.replace(grid, factors={**grid.factors, "plan.workers": counts})
     # The plan's own number applies to grids that do not set workers.
     too_many = "workers" in study.plan and not _filter_worker_counts([study.plan["workers"]], workers)
     remaining = tuple(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from collections.abc import Callable, Sequence
 
@@ -88,15 +89,8 @@ def build_cell_table(lines: Sequence[CellSummary]) -> Table:
     ]
     head = tuple(title for title, _ in columns)
     body = tuple(tuple(text(line) for _, text in columns) for line in lines)
-    words = {i for i, title in enumerate(head) if title in _TEXT_COLUMNS}
-    return Table(
-        head,
-        body,
-        left=frozenset(words),
-        remarks=_build_footnotes(lines),
-        optional_columns=_OPTIONAL_COLUMNS,
-        row_statuses=tuple(line.status for line in lines),
-    )
+    table = convert_listing(AnalysisTable("", head, body))
+    return dataclasses.replace(table, remarks=_build_footnotes(lines), row_statuses=tuple(x.status for x in lines))
 
 
 def _find_varying_factors(lines: Sequence[CellSummary]) -> list[str]:

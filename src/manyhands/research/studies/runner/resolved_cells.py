@@ -167,26 +167,23 @@ def plot_predictions(lines: Sequence[CellSummary]) -> tuple[Chart, ...]:
     """Plot predicted against measured step time, with one series per strategy or named plan and the diagonal."""
     series: dict[str, list[Point]] = {}
     labels = get_plan_labels([line.cell for line in lines])
+    lines = [line for line in lines if line.prediction_off is not None]
     for line in lines:
-        if line.prediction_off is None or line.step_s is None or line.predicted_step_s is None:
-            continue
+        assert line.step_s is not None
+        assert line.predicted_step_s is not None
         x, y, bar = 1e3 * line.step_s.median, 1e3 * line.predicted_step_s, line.prediction_error or 0.0
         series.setdefault(labels.get(line.cell.plan_key, line.strategy), []).append(
             Point(x, y, y * (1 - bar) if bar < 1 else y / (1 + bar), y * (1 + bar))
         )
-    if sum(map(len, series.values())) < 2:
+    if len(lines) < 2:
         return ()
     values = [value for points in series.values() for p in points for value in (float(p.x), p.y)]
     ends = (min(values), max(values))
-    errors = [abs(line.prediction_off) for line in lines if line.prediction_off is not None]
+    errors = [abs(line.prediction_off or 0.0) for line in lines]
     title = f"Predictions are off by {format_rounded_percent(sum(errors) / len(errors))} on average"
-    if any(2 * line.noisy >= line.repeats for line in lines if line.prediction_off is not None):
+    if any(2 * line.noisy >= line.repeats for line in lines):
         title = "Predicted and measured steps, with disturbed runs"
-    known = {
-        labels.get(line.cell.plan_key) or _format_short_name(line): line
-        for line in lines
-        if line.prediction_off is not None
-    }
+    known = {labels.get(line.cell.plan_key) or _format_short_name(line): line for line in lines}
     if len(series) > MAX_CURVES and len(known) == len(errors):
         return (_plot_prediction_ratios(known, title),)
     ideal = Series("ideal: as measured", tuple(Point(end, end) for end in ends), "ideal")

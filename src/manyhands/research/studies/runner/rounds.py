@@ -24,7 +24,6 @@ from rich.console import Console
 from manyhands import api
 from manyhands._internal.grouping import group_pairs
 from manyhands._internal.host.processor import get_processor_name
-from manyhands._internal.number_checks import is_positive
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.research.studies.grid import Cell, Study, Value
@@ -86,7 +85,7 @@ def run(
     - ``task``: replaces the study's ``[task]``, key by key.
     - ``console``: gets a progress bar, or a line for each run if it is no terminal.
     - ``predict``: predict each plan's step before it runs (`resolved_cells`).
-    - ``simulate``: e.g. ``"2..1024"``: continue with so many simulated workers on ``cluster`` (`simulated_cells`).
+    - ``simulate``: e.g. ``"2..1024"``: also simulate these numbers of workers on ``cluster`` (`simulated_cells`).
     - ``trace``: write ``trace.json`` into each run's folder.
     - ``budget_s``: end in this time, with fewer cells if necessary (`budget`); ``spent_s`` of it are already used.
 
@@ -94,7 +93,7 @@ def run(
     folder cannot be written.
     """
     began = time.monotonic() - spent_s
-    study = resolve_study(
+    study = find_study(
         name_or_file,
         workers=workers,
         repeats=repeats,
@@ -143,34 +142,6 @@ def run(
         result = dataclasses.replace(build_result(study, folder, rows.all()), data_dir=data_dir)
         write_page(result)
     return result
-
-
-def resolve_study(
-    name_or_file: str | os.PathLike[str] | Study | None = None,
-    *,
-    workers: int | None = None,
-    repeats: int | None = None,
-    quick: bool = False,
-    task: Mapping[str, Value] | None = None,
-    simulate: str | None = None,
-    cluster: str | os.PathLike[str] | None = None,
-    budget_s: float | None = None,
-    data_dir: str | os.PathLike[str] | None = None,
-) -> Study:
-    """Return the study that `run` would execute with these arguments."""
-    study = find_study(name_or_file, workers=workers, quick=quick, task=task, data_dir=data_dir)
-    if budget_s is not None:
-        if not is_positive(budget_s):
-            raise BadInput(f"budget_s={budget_s!r}: it must be a positive number of seconds. E.g. --budget 300.")
-        study = dataclasses.replace(study, budget_s=budget_s, limit_s=None)
-    if simulate is not None:
-        study = simulated_cells.add_simulated_cells(study, simulate, "" if cluster is None else os.fspath(cluster))
-    elif cluster is not None:
-        raise BadInput(
-            f"cluster={os.fspath(cluster)!r} without simulate: it is where simulated workers run. Give "
-            "their number, e.g. --simulate 2..1024."
-        )
-    return study if repeats is None else dataclasses.replace(study, repeats=repeats)
 
 
 class RoundLimiter:
