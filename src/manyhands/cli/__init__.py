@@ -87,6 +87,8 @@ def _restore_switches() -> Iterator[None]:
 
 def execute_here(args: argparse.Namespace) -> int:
     """Execute a parsed command in this process, print its result, and return the exit status."""
+    if "cuda_as_cpu" in args:  # for the script's processes
+        os.environ[cuda_requests.VARIABLE] = "1"
     with output.log_to_stderr(verbose="verbose" in args), output.redirect_stdout_to_stderr("json" in args):
         answer = COMMANDS[args.command].module.execute(args)
     output.print_result(answer, as_json="json" in args)

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal import cuda_requests
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_or_word, parse_name_list
 
@@ -31,6 +29,21 @@ def add_option(
     """Add an option with a value; ``earlier_name`` is another spelling that keeps working."""
     names = (name, earlier_name) if earlier_name else (name,)
     group.add_argument(*names, metavar=metavar, help=help_text, type=kind, **kwargs)
+
+
+def add_integer(group: Any, name: str, help_text: str, *, metavar: str = "N", **kwargs: Any) -> None:
+    """Add an option whose value is an integer."""
+    add_option(group, name, metavar, help_text, parse_integer, **kwargs)
+
+
+def add_number(group: Any, name: str, metavar: str, help_text: str, **kwargs: Any) -> None:
+    """Add an option whose value is a finite number."""
+    add_option(group, name, metavar, help_text, parse_finite_float, **kwargs)
+
+
+def add_timeout_option(group: Any, help_text: str) -> None:
+    """Add ``--timeout``, which sets ``timeout_s``."""
+    add_number(group, "--timeout", "SECONDS", help_text, dest="timeout_s")
 
 
 def add_switch(group: Any, name: str, help_text: str, **kwargs: Any) -> None:
@@ -64,7 +77,7 @@ def add_task_fields(
         "MODEL",
         "a name, name(option=value, …), hf:NAME, timm:NAME or an exported folder" + default("perceptron"),
     )
-    add_option(task, "--lora", "RANK", "train only LoRA adapters of this rank, in an hf: model", parse_integer)
+    add_integer(task, "--lora", "train only LoRA adapters of this rank, in an hf: model", metavar="RANK")
     add_data_option(task, default("auto"))
     add_target_option(task)
     add_option(task, "--test-data", "FILE", "a file like that of --data to test on" + default("a part of that"))
@@ -80,35 +93,29 @@ def add_task_fields(
     add_option(
         task, "--schedule", "SCHED", "how the learning rate changes with the steps, e.g. cosine" + default("none")
     )
-    add_option(task, "--clip", "NORM", "largest norm of the gradient" + default("none"), parse_finite_float)
+    add_number(task, "--clip", "NORM", "largest norm of the gradient" + default("none"))
     size = task.add_mutually_exclusive_group()
-    add_option(
+    add_integer(
         size,
         "--batch-size",
-        "N",
         "samples in a step, of all workers together" + default("100, with hf: or timm: 8, or the recipe's"),
-        parse_integer,
     )
-    add_option(size, "--batch-per-worker", "N", "samples of each worker in a step", parse_integer)
+    add_integer(size, "--batch-per-worker", "samples of each worker in a step")
     length = task.add_mutually_exclusive_group()
-    add_option(length, "--epochs", "N", "passes over the data" + default("1, or the recipe's"), parse_integer)
-    add_option(length, "--steps", "N", "number of steps, instead of epochs", parse_integer)
+    add_integer(length, "--epochs", "passes over the data" + default("1, or the recipe's"))
+    add_integer(length, "--steps", "number of steps, instead of epochs")
     if without != "--seconds":
         names = ("--time-limit", "--seconds") if is_time_limit else ("--seconds",)
         task.add_argument(
             *names, metavar="S", help="stop after this much training", type=parse_finite_float, dest="seconds"
         )
-    add_option(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1", parse_finite_float)
-    add_option(
-        task, "--seed", "N", "seed of the initial weights and of the order of samples" + default("0"), parse_integer
-    )
+    add_number(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1")
+    add_integer(task, "--seed", "seed of the initial weights and of the order of samples" + default("0"))
     add_option(task, "--metrics", "M,…", "more metrics of the test set, e.g. f1,top5 (see: manyhands list metrics)")
     add_option(
         task, "--nonfinite", "WORD", "stop at a loss that is infinite or NaN, or skip the step" + default("stop")
     )
-    add_option(
-        task, "--ema", "D", "also keep an average of the weights, with this decay, e.g. 0.999", parse_finite_float
-    )
+    add_number(task, "--ema", "D", "also keep an average of the weights, with this decay, e.g. 0.999")
 
 
 def add_task_and_plan_options(parser: Parser, *, is_time_limit: bool = False) -> None:
@@ -118,20 +125,11 @@ def add_task_and_plan_options(parser: Parser, *, is_time_limit: bool = False) ->
     add_split_options(plan)
     add_option(plan, "--pipeline", "SCHEDULE", "schedule and stages, e.g. \"gpipe(cut='b2')\" (default: one_f_one_b)")
     add_switch(plan, "--recompute", "compute activations again to save memory (default: False, unless needed)")
-    add_option(
-        plan, "--micro-batches", "N", "micro-batches in a step (default: 1, pipelines: 4 per stage)", parse_integer
-    )
+    add_integer(plan, "--micro-batches", "micro-batches in a step (default: 1, pipelines: 4 per stage)")
     add_placement_options(plan)
     fetchers = "processes that fetch samples for each worker (default: auto, some if fetching is slow)"
     add_option(plan, "--fetchers", "N", fetchers, parse_integer_or_word)
-    add_option(
-        plan,
-        "--timeout",
-        "SECONDS",
-        "longest wait for another worker (default: 60.0)",
-        parse_finite_float,
-        dest="timeout_s",
-    )
+    add_timeout_option(plan, "longest wait for another worker (default: 60.0)")
     add_precision_option(plan)
 
 
@@ -139,7 +137,7 @@ def add_task_options(parser: Parser, *, without: str = "", is_time_limit: bool =
     """Add a group with the `Task` options and ``--lr``, except the option named by ``without``."""
     task = parser.add_argument_group("what to learn")
     add_task_fields(task, default=lambda value: f" (default: {value})", without=without, is_time_limit=is_time_limit)
-    add_option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", parse_finite_float)
+    add_number(task, "--lr", "RATE", "learning rate, instead of the optimizer's")
     add_switch(task, "--recipe", "keep the recipe of a file or published model for all that is not named")
 
 
@@ -185,16 +183,8 @@ def add_simulation_options(parser: Parser, source: str) -> None:
     """Add the options of a simulated cluster; ``source`` names where the default compute time comes from."""
     cost = parser.add_argument_group("cluster and times")
     add_option(cost, "--cluster", "NAME|FILE", "a cluster's name or its TOML file (default: ethernet_10g)")
-    add_option(
-        cost, "--compute-s", "S", f"seconds of a worker's forward and backward (default: {source})", parse_finite_float
-    )
-    add_option(
-        cost,
-        "--update-s",
-        "S",
-        "seconds of its update, with --compute-s (default: 0; measured with it)",
-        parse_finite_float,
-    )
+    add_number(cost, "--compute-s", "S", f"seconds of a worker's forward and backward (default: {source})")
+    add_number(cost, "--update-s", "S", "seconds of its update, with --compute-s (default: 0; measured with it)")
     kinds = '"lognormal(sigma=0.3)", exponential, "pareto(alpha=2.5)" or "slow(workers=1, factor=3)"'
     add_option(cost, "--stragglers", "KIND", f"slow workers: {kinds}; may be repeated", action="append")
     add_option(
@@ -216,13 +206,7 @@ def add_split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = Tru
     """Add the options of a plan that also apply to a user's training loop."""
     add_option(plan, "--strategy", "STRATEGY", "how the workers combine their updates (default: synchronous)")
     if with_workers:
-        add_option(
-            plan,
-            "--workers",
-            "N",
-            "number of workers (default: by cores, batch and model; for a script 1)",
-            parse_integer,
-        )
+        add_integer(plan, "--workers", "number of workers (default: by cores, batch and model; for a script 1)")
     add_option(
         plan, "--mesh", "AXES", "how workers divide data and model, e.g. data=2,tensor=2 (default: data=WORKERS)"
     )
@@ -238,18 +222,14 @@ def add_split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = Tru
     add_option(
         plan, "--buffers", "POLICY", "which buffers the model keeps: auto, average, rank0 or local (default: auto)"
     )
-    add_option(
-        plan,
-        "--shard",
-        "STAGE",
-        "what is divided: 1 optimizer state, 2 also gradients, 3 also parameters",
-        parse_integer,
+    add_integer(
+        plan, "--shard", "what is divided: 1 optimizer state, 2 also gradients, 3 also parameters", metavar="STAGE"
     )
     shares = "how workers divide a batch: equal, auto (by speed), e.g. 2,1 (default: equal, unless --hosts differ)"
     add_option(plan, "--shares", "SHARES", shares)
     batch_norm = "what BatchNorm sees: worker, global, auto (default: worker, or auto if run or --hosts pick workers)"
     add_option(plan, "--batch-norm", "SCOPE", batch_norm)
-    add_option(plan, "--threads", "N", "threads of each worker (default: 0, cores / workers)", parse_integer)
+    add_integer(plan, "--threads", "threads of each worker (default: 0, cores / workers)")
 
 
 def add_precision_option(group: argparse._ArgumentGroup) -> None:
@@ -297,15 +277,9 @@ def add_progress_option(parser: Any) -> None:
 def add_accumulate_option(plan: argparse._ArgumentGroup) -> None:
     """Add ``--accumulate``, which sets the plan's ``micro_batches`` for a user's loop."""
     about = "batches that make one update, in a loop that steps after each (default: 1)"
-    add_option(plan, "--accumulate", "N", about, parse_integer, earlier_name="--micro-batches", dest="micro_batches")
+    add_integer(plan, "--accumulate", about, earlier_name="--micro-batches", dest="micro_batches")
 
 
 def add_cuda_option(parser: Parser) -> None:
     """Add ``--cuda-as-cpu``."""
     add_switch(parser, "--cuda-as-cpu", "run a script that was written for a GPU on the CPU, as it is")
-
-
-def apply_cuda_option(args: argparse.Namespace) -> None:
-    """Pass that option on to the script's processes."""
-    if "cuda_as_cpu" in args:
-        os.environ[cuda_requests.VARIABLE] = "1"

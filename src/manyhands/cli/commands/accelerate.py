@@ -16,10 +16,9 @@ from manyhands.cli.arguments.shared_options import (
     add_cuda_option,
     add_option,
     add_switch,
+    add_timeout_option,
     add_unprotected_option,
-    apply_cuda_option,
 )
-from manyhands.cli.arguments.values import parse_finite_float
 from manyhands.cli.arguments.wrong_guesses import explain_late_compare
 from manyhands.cli.output import CommandResult, print_note
 from manyhands.errors import BadInput
@@ -42,9 +41,7 @@ def add_options(parser: Parser) -> None:
     add_option(parser, "--disable", "NAMES", "turn off shortcuts of the engine: all, or some that the manual names")
     group = parser.add_argument_group("comparison with plain PyTorch")
     add_switch(group, "--compare", "run the script both ways, and print the largest difference and both times")
-    add_option(
-        group, "--timeout", "SECONDS", "longest time for each run (default: 3600)", parse_finite_float, dest="timeout_s"
-    )
+    add_timeout_option(group, "longest time for each run (default: 3600)")
     add_unprotected_option(group)
     # One argument, since argparse would drop a -- between two.
     parser.add_argument(
@@ -72,7 +69,6 @@ def execute(args: argparse.Namespace) -> CommandResult:
         print_note(note)
     if "disable" in args:
         os.environ[shortcuts.VARIABLE] = args.disable
-    apply_cuda_option(args)
     shortcuts.read_disabled()
     read_recording_mode()
     if is_python:

@@ -7,10 +7,7 @@ from pathlib import Path
 
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_given_options
-from manyhands.cli.arguments.shared_options import (
-    add_option,
-)
-from manyhands.cli.arguments.values import parse_finite_float
+from manyhands.cli.arguments.shared_options import add_timeout_option
 from manyhands.cli.output import CommandResult
 
 
@@ -25,14 +22,7 @@ def add_options(parser: Parser) -> None:
         "callbacks with open files."
     )
     parser.add_argument("folder", type=Path, metavar="RUN", help="the run's folder, its --out")
-    add_option(
-        parser,
-        "--timeout",
-        "SECONDS",
-        "longest wait for the new worker (default: 120)",
-        parse_finite_float,
-        dest="timeout_s",
-    )
+    add_timeout_option(parser, "longest wait for the new worker (default: 120)")
 
 
 def execute(args: argparse.Namespace) -> CommandResult:

@@ -11,17 +11,18 @@ from manyhands.cli.arguments.shared_options import (
     DRY_RUN_HELP,
     add_cuda_option,
     add_dry_run_options,
+    add_number,
     add_option,
-    apply_cuda_option,
+    add_timeout_option,
 )
-from manyhands.cli.arguments.values import parse_finite_float, parse_integer_list
+from manyhands.cli.arguments.values import parse_integer_list
 from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands advise`` to the parser."""
     parser.epilog = f"The script is started up to twice for each row, and killed after some steps.\n{DRY_RUN_HELP}"
-    add_option(parser, "--seconds", "S", "how long steps are timed for each row (default: 4)", parse_finite_float)
+    add_number(parser, "--seconds", "S", "how long steps are timed for each row (default: 4)")
     add_option(
         parser,
         "--workers",
@@ -29,14 +30,7 @@ def add_options(parser: Parser) -> None:
         "e.g. 1,2,4 (default: powers of two, to the first beyond the cores)",
         parse_integer_list,
     )
-    add_option(
-        parser,
-        "--timeout",
-        "SECONDS",
-        "longest wait for the first steps (default: 120)",
-        parse_finite_float,
-        dest="timeout_s",
-    )
+    add_timeout_option(parser, "longest wait for the first steps (default: 120)")
     add_cuda_option(parser)
     add_dry_run_options(parser)
 
@@ -47,7 +41,6 @@ def execute(args: argparse.Namespace) -> CommandResult:
         from manyhands.cli.documents.advise import build_document
         from manyhands.scripts.user_loop.advise import procedure
 
-    apply_cuda_option(args)
     settings = get_given_options(args, "workers", "seconds", "timeout_s")
     advice = procedure.advise(args.script, args.arguments, **settings, **get_dry_run_settings(args))
     return CommandResult(None if advice is None else build_document(advice))  # only rank 0 has the advice

@@ -13,8 +13,13 @@ from manyhands._internal.fast_import import paused_gc
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_given_options
-from manyhands.cli.arguments.shared_options import add_option, add_progress_option, add_switch, add_trained_run_options
-from manyhands.cli.arguments.values import parse_integer
+from manyhands.cli.arguments.shared_options import (
+    add_integer,
+    add_option,
+    add_progress_option,
+    add_switch,
+    add_trained_run_options,
+)
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput, ManyhandsError, escape_controls
 
@@ -29,7 +34,7 @@ def add_options(parser: Parser) -> None:
     parser.add_argument("file", metavar="FILE", help=about)
     add_option(parser, "--out", "FILE", "a new .csv or .jsonl file for the answers (default: print them as CSV)", Path)
     add_option(parser, "--model", "MODEL", "your own factory again, as my_pkg.module:factory, if the run used one")
-    add_option(parser, "--max-tokens", "N", "the longest continuation of a text (default: 100)", parse_integer)
+    add_integer(parser, "--max-tokens", "the longest continuation of a text (default: 100)")
     add_option(parser, "--copy", "COLUMN,…", "add these columns to the answers, such as an identifier", action="append")
     add_switch(parser, "--probabilities", "add the probability of each class")
     add_switch(parser, "--strict", "exit with status 2 if a sample cannot be read or the data differs from training")

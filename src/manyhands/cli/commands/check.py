@@ -11,11 +11,11 @@ from manyhands.cli.arguments.shared_options import (
     DRY_RUN_HELP,
     add_accumulate_option,
     add_dry_run_options,
-    add_option,
+    add_integer,
     add_placement_options,
     add_split_options,
+    add_timeout_option,
 )
-from manyhands.cli.arguments.values import parse_finite_float, parse_integer
 from manyhands.cli.output import CommandResult
 
 
@@ -29,22 +29,10 @@ def add_options(parser: Parser) -> None:
         f"{DRY_RUN_HELP}\n"
         "Exit status: 0 equal, 1 not equal or the script failed, 2 bad input."
     )
-    add_option(
-        parser, "--workers", "N", "number of workers; 3 also divides batches unevenly (default: 2)", parse_integer
-    )
-    add_option(
-        parser,
-        "--steps",
-        "N",
-        "steps to compare (default: all, or one epoch, as far as that is quick; else 5)",
-        parse_integer,
-    )
-    add_option(
-        parser, "--seed", "N", "seed of torch, NumPy and random, unless the script sets one (default: 0)", parse_integer
-    )
-    add_option(
-        parser, "--timeout", "SECONDS", "longest time for each run (default: 300)", parse_finite_float, dest="timeout_s"
-    )
+    add_integer(parser, "--workers", "number of workers; 3 also divides batches unevenly (default: 2)")
+    add_integer(parser, "--steps", "steps to compare (default: all, or one epoch, as far as that is quick; else 5)")
+    add_integer(parser, "--seed", "seed of torch, NumPy and random, unless the script sets one (default: 0)")
+    add_timeout_option(parser, "longest time for each run (default: 300)")
     plan = parser.add_argument_group("how the work is split, as for manyhands run")
     add_split_options(plan, with_workers=False)
     add_accumulate_option(plan)

@@ -10,12 +10,14 @@ from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.shared_options import (
     add_data_option,
+    add_integer,
+    add_number,
     add_option,
     add_progress_option,
     add_switch,
     add_target_option,
 )
-from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_list
+from manyhands.cli.arguments.values import parse_integer_list
 from manyhands.cli.output import CommandResult
 
 
@@ -35,23 +37,15 @@ def add_options(parser: Parser) -> None:
     )
     add_target_option(parser)
     add_option(parser, "--data-dir", "DIR", "folder of the data (default: $MANYHANDS_DATA)", Path)
-    add_option(
-        parser, "--batch-size", "N", "samples at once (default: 32); for a deadline, the most (256)", parse_integer
-    )
-    add_option(parser, "--threads", "N", "threads that compute (default: 1)", parse_integer)
+    add_integer(parser, "--batch-size", "samples at once (default: 32); for a deadline, the most (256)")
+    add_integer(parser, "--threads", "threads that compute (default: 1)")
     add_option(parser, "--workspace", "SIZE", "most extra memory of all layers together, e.g. 64MB (default: no limit)")
     add_switch(parser, "--fresh", "measure again what these versions have measured on this machine")
     add_progress_option(parser)
     inference = parser.add_argument_group("inference")
     add_switch(inference, "--inference", "measure forward only")
     add_option(inference, "--deadline", "TIME", "also choose the batch size, so that a batch takes at most e.g. 5ms")
-    add_option(
-        inference,
-        "--accuracy-loss",
-        "POINTS",
-        "percentage points that 8-bit layers may cost, e.g. 0.5",
-        parse_finite_float,
-    )
+    add_number(inference, "--accuracy-loss", "POINTS", "percentage points that 8-bit layers may cost, e.g. 0.5")
     add_option(inference, "--weights", "PATH", "trained weights: the folder of a run, or a .safetensors file", Path)
 
 

@@ -18,9 +18,8 @@ from manyhands.cli.arguments.shared_options import (
     add_script_arguments,
     add_split_options,
     add_switch,
-    apply_cuda_option,
+    add_timeout_option,
 )
-from manyhands.cli.arguments.values import parse_finite_float
 from manyhands.cli.output import CommandResult
 
 
@@ -55,7 +54,6 @@ def execute(args: argparse.Namespace) -> CommandResult:
 
         from manyhands.scripts.user_loop.run import script
 
-    apply_cuda_option(args)
     script.run(
         args.program,
         args.arguments,
@@ -78,12 +76,5 @@ def _add_plan_options(parser: Parser) -> argparse._ArgumentGroup:
     add_split_options(plan)
     add_accumulate_option(plan)
     add_placement_options(plan)
-    add_option(
-        plan,
-        "--timeout",
-        "SECONDS",
-        "longest wait for another worker (default: 1800)",
-        parse_finite_float,
-        dest="timeout_s",
-    )
+    add_timeout_option(plan, "longest wait for another worker (default: 1800)")
     return plan

@@ -14,11 +14,13 @@ from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.arguments.shared_options import (
     add_file_options,
+    add_number,
+    add_option,
     add_progress_option,
     add_simulation_options,
     add_task_options,
 )
-from manyhands.cli.arguments.values import parse_finite_float, parse_integer_list
+from manyhands.cli.arguments.values import parse_integer_list
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 
@@ -33,23 +35,12 @@ def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands scale`` to the parser."""
     add_task_options(parser)
     about = "The result is what one worker reaches. Workers divide --batch-size, or each adds --batch-per-worker."
-    add = parser.add_argument_group("how the run grows", about).add_argument
-    add("--workers", metavar="N,…", type=parse_integer_list, help="e.g. 1,8,64 (default: powers of two, up to 131072)")
-    add("--strategy", metavar="S", dest="strategies", action="append", help="may be repeated (default: synchronous)")
-    add(
-        "--critical-batch",
-        metavar="N",
-        type=parse_finite_float,
-        help="global batch that needs twice the samples of a small one",
-    )
-    add(
-        "--price",
-        metavar="P",
-        dest="price_per_worker_hour",
-        type=parse_finite_float,
-        help="price of a worker for an hour",
-    )
-    add("--out", metavar="FILE.html", type=Path, help="the page (default: scale.html)")
+    grows = parser.add_argument_group("how the run grows", about)
+    add_option(grows, "--workers", "N,…", "e.g. 1,8,64 (default: powers of two, up to 131072)", parse_integer_list)
+    add_option(grows, "--strategy", "S", "may be repeated (default: synchronous)", dest="strategies", action="append")
+    add_number(grows, "--critical-batch", "N", "global batch that needs twice the samples of a small one")
+    add_number(grows, "--price", "P", "price of a worker for an hour", dest="price_per_worker_hour")
+    add_option(grows, "--out", "FILE.html", "the page (default: scale.html)", Path)
     add_simulation_options(parser, "predicted")
     add_file_options(parser.add_argument_group("the run"))
     add_progress_option(parser)

@@ -15,6 +15,8 @@ from manyhands.cli.arguments.settings import get_given_options, is_first_rank, w
 from manyhands.cli.arguments.shared_options import (
     add_cost_options,
     add_file_options,
+    add_integer,
+    add_number,
     add_option,
     add_placement_options,
     add_precision_option,
@@ -22,7 +24,7 @@ from manyhands.cli.arguments.shared_options import (
     add_switch,
     add_task_options,
 )
-from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_list
+from manyhands.cli.arguments.values import parse_integer_list
 from manyhands.cli.output import EXIT_INTERRUPTED, CommandResult
 from manyhands.errors import BadInput
 from manyhands.launch import environment
@@ -34,12 +36,11 @@ SEARCH_SPACE_OPTIONS = ("workers", "threads", "strategies", "meshes", "compresso
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands search`` to the parser."""
     goal = parser.add_argument_group("the search")
-    add_option(
+    add_number(
         goal,
         "--time-limit",
         "S",
         "seconds for it (default: 50); Ctrl-C also keeps the best so far",
-        parse_finite_float,
         earlier_name="--seconds",
         dest="search_s",
     )
@@ -60,17 +61,15 @@ def add_options(parser: Parser) -> None:
     ):
         add_option(lists, name, name[2:].upper(), help_text, dest=f"some_{key}", action="append")
     add_switch(lists, "--recompute", "also try pipelines that compute activations again", dest="some_recompute")
-    add_option(lists, "--limit", "N", "largest number of plans (default: 1000)", parse_integer)
+    add_integer(lists, "--limit", "largest number of plans (default: 1000)")
     same = parser.add_argument_group("what all plans have in common")
     add_precision_option(same)
     add_placement_options(same)
     cost = parser.add_argument_group("cluster and times")
     add_cost_options(cost)
-    add_option(
-        cost, "--measure", "N", "run the best N plans three times at least, also if they were modeled", parse_integer
-    )
+    add_integer(cost, "--measure", "run the best N plans three times at least, also if they were modeled")
     add_option(cost, "--study", "DIR", "rank by the time to the target, known from the runs of this study", Path)
-    add_option(cost, "--price", "P", "price of a worker for an hour", parse_finite_float, dest="price_per_worker_hour")
+    add_number(cost, "--price", "P", "price of a worker for an hour", dest="price_per_worker_hour")
     add_file_options(parser.add_argument_group("the run"))
 
 

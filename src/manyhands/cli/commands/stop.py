@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import argparse
 from pathlib import Path
 
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.output import CommandResult
+from manyhands.cli.commands.attach import execute as execute
 
 
 def add_options(parser: Parser) -> None:
@@ -16,14 +15,3 @@ def add_options(parser: Parser) -> None:
         "Exit status: 0 stopped or done, 1 the run has failed or cannot be reached, 2 bad input."
     )
     parser.add_argument("run", type=Path, metavar="RUN", help="the folder that --out has named")
-
-
-def execute(args: argparse.Namespace) -> CommandResult:
-    """Take over the hosts of a sweep, or of a run, whose workers print its result."""
-    from manyhands.cli.hosts.attach import follow_run
-    from manyhands.cli.sweeping import follow_sweep
-    from manyhands.scripts.sweeps.folder import SweepFolder
-
-    if (folder := SweepFolder(args.run)).has_sweep():
-        return follow_sweep(folder, "stop")
-    return CommandResult(None, follow_run(args.run, "stop"))

@@ -8,8 +8,8 @@ from pathlib import Path
 from manyhands._internal.host import system
 from manyhands.cli import hosts
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.shared_options import add_cuda_option, add_option, add_switch, apply_cuda_option
-from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_name_list
+from manyhands.cli.arguments.shared_options import add_cuda_option, add_integer, add_number, add_option, add_switch
+from manyhands.cli.arguments.values import parse_name_list
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 
@@ -30,10 +30,10 @@ def add_options(parser: Parser) -> None:
     add_option(group, "--settings", "FILE", "a CSV file with a column for each name and a row for each trial", Path)
     add_switch(group, "-m", "run a module, as python -m does", dest="is_module")
     add_cuda_option(parser)
-    add_option(group, "--threads", "N", "of each trial (default: 1, or more if cores would be idle)", parse_integer)
-    add_option(group, "--at-once", "N", "trials on each machine (default: as cores and memory allow)", parse_integer)
-    add_option(group, "--gpus", "N", "of each trial (default: 1, if there are any); 0 assigns none", parse_integer)
-    add_option(group, "--timeout", "SECONDS", "a trial fails after this time", parse_finite_float)
+    add_integer(group, "--threads", "of each trial (default: 1, or more if cores would be idle)")
+    add_integer(group, "--at-once", "trials on each machine (default: as cores and memory allow)")
+    add_integer(group, "--gpus", "of each trial (default: 1, if there are any); 0 assigns none")
+    add_number(group, "--timeout", "SECONDS", "a trial fails after this time")
     shared = "a file or folder that all trials write in place, such as a cache; may be repeated"
     add_option(group, "--shared", "PATH", shared, Path, action="append")
     add_switch(group, "--again", "also run the trials that are done, if the code has changed since")
@@ -67,5 +67,4 @@ def execute(args: argparse.Namespace) -> CommandResult:
     from manyhands.cli.arguments.sweep_request import build_sweep
     from manyhands.cli.sweeping import run_sweep
 
-    apply_cuda_option(args)
     return run_sweep(*build_sweep(vars(args)), vars(args))

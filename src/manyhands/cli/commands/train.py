@@ -13,13 +13,14 @@ from manyhands.cli.arguments.request import RUN_KEYS, build_task_and_plan
 from manyhands.cli.arguments.settings import get_given_options, start_fork_server
 from manyhands.cli.arguments.shared_options import (
     add_file_options,
+    add_integer,
     add_option,
     add_progress_option,
     add_switch,
     add_task_and_plan_options,
     add_trace_option,
 )
-from manyhands.cli.arguments.values import parse_integer, parse_integer_or_word
+from manyhands.cli.arguments.values import parse_integer_or_word
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 
@@ -42,11 +43,11 @@ def add_options(parser: Parser) -> None:
         "epoch, end, a number of steps, or a time such as 5m (default: epoch)",
         parse_integer_or_word,
     )
-    add_option(run, "--keep", "N", "how many of the newest checkpoints to keep (default: 3)", parse_integer)
+    add_integer(run, "--keep", "how many of the newest checkpoints to keep (default: 3)")
     add_option(
         run, "--keep-best", "METRIC", "also keep the best one by test_loss, test_accuracy or a metric, in DIR/best"
     )
-    add_option(run, "--patience", "N", "stop after N evaluations without an improvement", parse_integer)
+    add_integer(run, "--patience", "stop after N evaluations without an improvement")
     add_option(run, "--log", "T,…", "log to tensorboard, wandb, mlflow or none (default: tensorboard, if installed)")
     add_trace_option(run)
     add_progress_option(run)

@@ -6,19 +6,13 @@ import argparse
 
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_given_options
-from manyhands.cli.arguments.shared_options import (
-    add_option,
-    add_transports_option,
-)
-from manyhands.cli.arguments.values import parse_integer
+from manyhands.cli.arguments.shared_options import add_integer, add_option, add_transports_option
 from manyhands.cli.output import CommandResult
 
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands verify`` to the parser."""
-    add_option(
-        parser, "--workers", "N", "number of workers (default: 3, so that nothing divides evenly)", parse_integer
-    )
+    add_integer(parser, "--workers", "number of workers (default: 3, so that nothing divides evenly)")
     add_transports_option(parser, "single,threads,shared,gloo")
     add_option(parser, "--strategy", "STRATEGY", "only this one; may be repeated", dest="strategies", action="append")
     add_option(parser, "--optimizer", "OPT", "e.g. adam (default: sgd(lr=0.1))")

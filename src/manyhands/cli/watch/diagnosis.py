@@ -17,7 +17,7 @@ from manyhands.training.logging.status_files import AttemptRecord
 
 #: The fraction of its step by which a straggler exceeds the faster workers. Equal workers differ by up to a tenth.
 MIN_STRAGGLER_FRACTION = 0.2
-#: A straggler counts so many times its cost, since it also prolongs the exchanges and is the easiest to cure.
+#: The factor on a straggler's cost, since it also prolongs the exchanges and is the easiest to cure.
 STRAGGLER_WEIGHT = 2
 #: The fraction of the time from which a phase other than computing is a bottleneck.
 MIN_PHASE_FRACTION = 0.25

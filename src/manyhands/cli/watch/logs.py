@@ -13,7 +13,7 @@ from typing import Any, TypeGuard
 from manyhands._internal.files import parse_json
 from manyhands.training.logging.run_log import EVENTS, METRICS
 
-#: Of a longer log of metrics, so many evenly spaced lines are read: a few for each dot of a wide terminal.
+#: The number of evenly spaced lines that are read of a longer log of metrics: a few for each dot of a wide terminal.
 SAMPLED_LINES = 1000
 #: The end of a log, which is read completely.
 TAIL_B = 2**16

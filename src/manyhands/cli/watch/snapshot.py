@@ -33,7 +33,7 @@ SILENT_RUN_S = 10.0
 SILENT_START_S = 300.0
 #: A worker is silent if its report is this much older than the newest.
 SILENT_WORKER_S = 5.0
-#: A worker is stalled if no step has ended for this long, and for so many times its usual step.
+#: A worker is stalled if no step has ended for `STALLED_S`, and for `STALLED_STEPS` times its usual step.
 STALLED_S, STALLED_STEPS = 5.0, 3
 #: The same before a step has been timed, while data is loaded or the model compiled.
 STALLED_START_S = 60.0
