@@ -42,7 +42,7 @@ def build_charts(runs: Sequence[XinMaTrial]) -> tuple[Chart, ...]:
 
 def plot_time_by_nodes(runs: Sequence[XinMaTrial], setting: str) -> Chart | None:
     """Plot the step time of each variant and transport on two nodes, next to one node (experiment 1)."""
-    cells = [t for t in select_trials(runs, design.TIME_BY_NODES_GRID, setting=setting) if not t.oversubscribed]
+    cells = select_trials(runs, design.TIME_BY_NODES_GRID, setting=setting, oversubscribed=False)
     single_s = [t.step_s for t in cells if t.nodes == 1]
     two_s = group_pairs(
         (t.variant if t.transport == Shared.name else f"{t.variant} on {t.transport}", t.step_s)
@@ -80,11 +80,7 @@ def plot_time_by_batch(runs: Sequence[XinMaTrial]) -> Chart | None:
     series = []
     for setting in list_settings(runs, design.TIME_BY_BATCH_GRID):
         for nodes in design.NODES_FOR_TIME:
-            cells = [
-                t
-                for t in select_trials(runs, design.TIME_BY_BATCH_GRID, setting=setting, nodes=nodes)
-                if not t.oversubscribed
-            ]
+            cells = select_trials(runs, design.TIME_BY_BATCH_GRID, setting=setting, nodes=nodes, oversubscribed=False)
             base = estimate_median([t.step_s / t.batch for t in cells if t.batch == SMALL_BATCH] or [0.0]).value
             if not base:
                 continue
@@ -236,9 +232,7 @@ def plot_learning_curves(runs: Sequence[XinMaTrial]) -> Chart:
 
 def describe_noise_scale(runs: Sequence[XinMaTrial], setting: str) -> str:
     """Describe the gradient noise scale fitted to the runs of the baseline update variant, U1."""
-    cells = [
-        t for t in select_trials(runs, design.NOISE_GRID, setting=setting, variant="U1") if t.row.noise is not None
-    ]
+    cells = select_trials(runs, design.NOISE_GRID, setting=setting, variant="U1")
     fit = noise_scale([(t.row.noise["batch"], t.row.noise["mean_square"]) for t in cells if t.row.noise])
     return f"{setting}: {fit.sentence()}"
 

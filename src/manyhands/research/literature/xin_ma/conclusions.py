@@ -203,9 +203,7 @@ def compute_overhead_ratio(runs: Sequence[XinMaTrial], setting: str) -> tuple[Es
 
     The flag is True if at least `MIN_REPEATS` pairs of undisturbed runs were used; else all runs were.
     """
-    cells = [
-        t for t in select_trials(runs, design.TIME_BY_BATCH_GRID, setting=setting, nodes=2) if not t.oversubscribed
-    ]
+    cells = select_trials(runs, design.TIME_BY_BATCH_GRID, setting=setting, nodes=2, oversubscribed=False)
     small = {t.row.repeat: t for t in cells if t.batch == SMALL_BATCH and t.overhead > 0}
     large = {t.row.repeat: t for t in cells if t.batch == LARGE_BATCH and t.overhead > 0}
     pairs = [(small[r], large[r]) for r in sorted(small.keys() & large.keys())]

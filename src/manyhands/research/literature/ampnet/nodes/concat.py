@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 import torch
 
@@ -108,6 +109,7 @@ class Broadcast(GraphNode):
     """A node that sends each message to every output port, and sums the returning gradients in port order."""
 
     ways: int = 2
+    keeps_width: ClassVar[bool] = True
 
     @property
     def num_outputs(self) -> int:
@@ -123,9 +125,6 @@ class Broadcast(GraphNode):
             return []
         store.pop(message.state)
         return [(0, Message(add_gradients([m.payload for m in gradients]), message.state))]
-
-    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
-        return [input_widths[0]] * self.ways
 
 
 def _split_payload(payload: Payload, sizes: Sequence[int]) -> list[Payload]:

@@ -20,6 +20,7 @@ class Cond(GraphNode):
 
     choose: Callable[[State], int]
     ways: int = 2
+    keeps_width: ClassVar[bool] = True
 
     @property
     def num_outputs(self) -> int:
@@ -33,9 +34,6 @@ class Cond(GraphNode):
 
     def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         return [(0, message)]
-
-    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
-        return [input_widths[0]] * self.ways
 
 
 @dataclass(frozen=True, eq=False)
@@ -121,6 +119,7 @@ class Isu(GraphNode):
     change: Callable[[State], State]
     inverse: Callable[[State], State] | None = None
     changes_state: ClassVar[bool] = True
+    keeps_width: ClassVar[bool] = True
 
     @property
     def _inverse_change(self) -> Callable[[State], State] | None:
@@ -141,9 +140,6 @@ class Isu(GraphNode):
     def backward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         before = store.pop(message.state) if self._inverse_change is None else self._inverse_change(message.state)
         return [(0, Message(message.payload, before))]
-
-    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
-        return [input_widths[0]]
 
     def __str__(self) -> str:
         return f"Isu({self.change})"

@@ -67,6 +67,7 @@ class Flatmap(GraphNode):
 
     to: StateExpander
     changes_state: ClassVar[bool] = True
+    keeps_width: ClassVar[bool] = True
 
     def forward(self, port: int, message: Message, store: NodeStore) -> PortMessages:
         states = _validate_child_states(self.to(message.state, message.payload), message.state)
@@ -82,9 +83,6 @@ class Flatmap(GraphNode):
         for state in states:
             store.pop(state)
         return [(0, Message(add_gradients([m.payload for m in gradients]), parent))]
-
-    def infer_widths(self, input_widths: Sequence[int | None]) -> list[int | None]:
-        return [input_widths[0]]
 
 
 @dataclass(frozen=True, eq=False)

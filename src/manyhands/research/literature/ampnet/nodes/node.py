@@ -82,6 +82,8 @@ class GraphNode(ABC):
 
     #: Whether messages leave with another state than they came with, so that a loop may lead through the node.
     changes_state: ClassVar[bool] = False
+    #: Whether the last dim at every output port has the size that it has at the input port.
+    keeps_width: ClassVar[bool] = False
 
     @property
     def num_inputs(self) -> int:
@@ -106,7 +108,7 @@ class GraphNode(ABC):
 
         Raises ValueError where they do not fit.
         """
-        return [None] * self.num_outputs
+        return [input_widths[0] if self.keeps_width else None] * self.num_outputs
 
     def __str__(self) -> str:
         return type(self).__name__
