@@ -101,9 +101,7 @@ def list_transforms(compute, **options):
 @pytest.fixture
 def fills(monkeypatch):
     """Let steps make their empty spectra themselves, as they learn to do for large ones."""
-    monkeypatch.setattr(
-        "manyhands.engine.tape.follow.step.FollowedStep._joins_region", lambda _, f, __: f is torch.zeros
-    )
+    monkeypatch.setattr("manyhands.engine.tape.follow.routing._joins_region", lambda _, f, __: f is torch.zeros)
 
 
 @pytest.mark.usefixtures("fills")

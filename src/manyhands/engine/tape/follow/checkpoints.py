@@ -18,7 +18,7 @@ from torch import Tensor
 
 from manyhands._internal.draws import GENERATOR
 from manyhands._internal.torch_compat.contexts import saved_tensors_hooks
-from manyhands.engine.tape.defer.surroundings import CHECKPOINT, Surroundings
+from manyhands.engine.tape.defer.surroundings import CHECKPOINT, PLAIN, Surroundings
 from manyhands.engine.tape.follow import interception
 from manyhands.engine.tape.follow.states import Scope
 from manyhands.engine.tape.follow.step import FollowedStep
@@ -68,9 +68,10 @@ def follow_checkpoint(
                 return begin()
 
         with follower.follow_alone(Scope.CHECKPOINT, begin()) as step:
-            step.begin_checkpoint(restart, next(map(_identify_module, open_checkpoint.args), 0) or number)
+            step.restart_checkpoint = restart
+            step.checkpoint_key = (next(map(_identify_module, open_checkpoint.args), 0) or number,)
             yield
-        step.end_checkpoint()
+        step.restart_checkpoint, step.context = None, PLAIN  # they hold the function's inputs, in a cycle
 
 
 def _identify_module(function: Any) -> int:

@@ -29,10 +29,11 @@ from manyhands.engine.tape.compile.arena import MAX_WAIT_S
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engine.tape.defer.costs import BORDER_S, CALL_S
-from manyhands.engine.tape.follow import concurrent_passes, data_parallel, interception
+from manyhands.engine.tape.follow import accounting, concurrent_passes, data_parallel, endings, interception
 from manyhands.engine.tape.follow.checkpoints import follow_checkpoint
 from manyhands.engine.tape.follow.inner_passes import run_inner_pass
 from manyhands.engine.tape.follow.rest import Rest
+from manyhands.engine.tape.follow.routing import cast_result
 from manyhands.engine.tape.follow.states import CLOSED, Scope
 from manyhands.engine.tape.follow.steady import STEP, STORE, Opening
 from manyhands.engine.tape.follow.step import FollowedStep, remove_finished_modes
@@ -155,7 +156,8 @@ class Follower:
             interception.followers.pop(self.thread_id, None)
             self.step, self.thread_id = None, threading.get_ident()
         elif self.step is not None:
-            self.step.enter_child(self.lock)
+            self.step.lock = self.lock
+            self.step.is_inherited = True
             if self.step.tape is None:  # nothing has to be computed
                 self.settle()
 
@@ -229,7 +231,7 @@ class Follower:
     def cast(self, x: Tensor, kind: Any) -> Tensor | None:
         """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
         with self.lock:
-            return self.step.cast(x, kind) if self.step is not None and self.is_in_step else None
+            return cast_result(self.step, x, kind) if self.step is not None and self.is_in_step else None
 
     # -- beginning and ending --------------------------------------------------------------------------------------
 
@@ -301,7 +303,7 @@ class Follower:
         try:
             if step is not None and step.leave():
                 try:
-                    step.cut(reason)
+                    endings.cut_region(step, reason)
                 finally:
                     if ends_step and step.scope is _STEP:
                         self._end_step(step)
@@ -338,10 +340,10 @@ class Follower:
             if self.step is step:
                 self.step = None
                 del interception.followers[self.thread_id]
-                self._account = step.find_account()
+                self._account = accounting.find_account(step)
                 if self._account is not NATIVE and step.scope is _STEP:
                     self.rest.consider(step)
-                step.close(reason, self._account, self._on_reason)
+                accounting.close_step(step, reason, self._account, self._on_reason)
                 if function_mode_count() or dispatch_mode_count():
                     remove_finished_modes()
 
@@ -364,7 +366,7 @@ class Follower:
             is_free = self.thread_id == threading.get_ident()
             was_active = is_free and step is not None and step.leave()
             if is_free and step is not None and not was_in_backward and reason:
-                step.cut(reason) if was_active or step.state is CLOSED else step.give_up(reason)
+                endings.cut_region(step, reason) if was_active or step.state is CLOSED else step.give_up(reason)
             if is_free := is_free and (step is None or step.state is CLOSED):
                 self._waiting.append(step)
                 self.step, self._is_in_backward = None, False
@@ -390,13 +392,13 @@ class Follower:
         step = self._begin_step(scope, context)
         try:
             yield step
-            step.finish_call()
+            endings.finish_call(step)
         finally:
             self._end_alone(step)
 
     def _end_alone(self, step: FollowedStep) -> None:
         with self.lock:
-            step.report_to(self._waiting[-1])
+            accounting.report_to(step, self._waiting[-1])
             self._end_step(step)
 
     def follow_checkpoint(self, open_checkpoint: functools.partial[Any]) -> Any:
@@ -404,7 +406,8 @@ class Follower:
         step = self.step
         if step is None or step.reason or not step.has_regions or not torch.is_grad_enabled():
             return open_checkpoint()
-        return follow_checkpoint(self, open_checkpoint, step.count_checkpoint())
+        step.checkpoints += 1
+        return follow_checkpoint(self, open_checkpoint, step.checkpoints)
 
     def is_between_regions(self) -> bool:
         """Return whether this is the thread of the steps, and none of its calls is being deferred or logged."""
@@ -444,7 +447,7 @@ class Follower:
             step = self._begin_step(Scope.CALL, _CALL_CONTEXTS[torch.is_inference_mode_enabled()], *args[:1])
             try:
                 result = call(*args, **kwargs)
-                step.finish_call()
+                endings.finish_call(step)
             finally:
                 self._end_alone(step)
         finally:
@@ -520,7 +523,7 @@ class Follower:
             if step.scope is not _STEP:
                 self.leave_to_torch(Reason("a module calls backward()"))
                 return False
-            if type(loss) is not Tensor and (plain := step.cast(loss, Tensor)) is not None:
+            if type(loss) is not Tensor and (plain := cast_result(step, loss, Tensor)) is not None:
                 loss = plain
             self._is_in_backward = True
             try:
@@ -530,20 +533,20 @@ class Follower:
                     if concurrent_passes.torch_passes and concurrent_passes.is_disturbed(calls.transcript):
                         step.give_up(concurrent_passes.SHARED_GRADIENTS)
                 is_simple = not (self.note_autocast() or retains or self._run_pass)
-                if is_simple and (is_native := step.finish_simple_step(loss)) is not None:
+                if is_simple and (is_native := endings.finish_simple_step(step, loss)) is not None:
                     return is_native
                 if self._has_lasting_autocast:
                     step.give_up(surroundings.BACKWARD_IN_AUTOCAST)
                 elif type(loss) is not Tensor:
-                    step.cut(SUBCLASS)
+                    endings.cut_region(step, SUBCLASS)
                 elif step.first is None and not step.cause:
                     step.give_up(LATE_START)
-                replay = step.finish_step(loss)
+                replay = endings.finish_step(step, loss)
                 if replay is not None and retains and not replay.can_retain:
                     step.give_up(BACKWARD_ARGUMENTS)
                     return False
                 if replay is not None:
-                    native = NativePass(replay, loss, step.give_up, step.note_native)
+                    native = NativePass(replay, loss, step.give_up, functools.partial(endings.note_native, step))
                     native.run(1.0, retains=retains) if self._run_pass is None else self._run_pass(native)
                 return replay is not None
             except BaseException:  # a signal may have come at any point of a program's bookkeeping

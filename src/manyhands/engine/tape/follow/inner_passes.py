@@ -26,7 +26,7 @@ def run_inner_pass(step: FollowedStep, loss: Tensor) -> bool:
             return False
         if not step.store.second_passes.goes_on(site := find_site()) or ParameterHooks(leaves).find_kinds():
             return False
-    step.note_inner_pass(site)
+    step.retaining_site = site
     gradients: Sequence[Tensor | None] = torch.autograd.grad(loss, leaves, retain_graph=True, allow_unused=True)
     reached = [(x, gradient) for x, gradient in zip(leaves, gradients, strict=True) if gradient is not None]
     with without_function_modes():

@@ -83,6 +83,8 @@ _DISPATCHED_METHODS -= {"as_subclass", "__new__"}
 class StepMode(torch.overrides.TorchFunctionMode):
     """The base of a step's function mode, which handles every call on plain tensors."""
 
+    __torch_function__: Callable[..., Any]
+
     @property
     def takes_functions(self) -> bool:
         """Whether it also handles a pure `autograd.Function`."""
@@ -427,7 +429,7 @@ def _wrap_handler(original: Callable[..., Any]) -> Callable[..., Any]:
             mode = pop_function_mode()
             try:
                 if isinstance(mode, StepMode) and _PLAIN_ARGUMENTS.issuperset(map(type, relevant)):
-                    return mode.__torch_function__(func, (), args, kwargs)  # type: ignore[no-untyped-call]
+                    return mode.__torch_function__(func, (), args, kwargs)
             finally:
                 push_function_mode(mode)
         return original(func, relevant, *args, **kwargs)
@@ -646,7 +648,7 @@ def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
         mode = pop_function_mode()
         try:
             if isinstance(mode, StepMode) and mode.takes_functions and (function := find_pure_function(cls, args)):
-                return mode.__torch_function__(function, (), args)  # type: ignore[no-untyped-call]
+                return mode.__torch_function__(function, (), args)
         finally:
             push_function_mode(mode)
     with suspend(BACKWARD_HOOK if cls.__module__.startswith("torch.nn.") else CUSTOM_FUNCTION):

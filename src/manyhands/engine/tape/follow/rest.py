@@ -7,7 +7,7 @@ import weakref
 
 from manyhands._internal.patching import resting_modules
 from manyhands.engine.tape.follow import interception
-from manyhands.engine.tape.follow.progress import StepProgress
+from manyhands.engine.tape.follow.step import FollowedStep
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.policy.backoff import TOO_SMALL
 from manyhands.engine.tape.policy.decisions import RETRY_FACTOR, TOO_DIVIDED
@@ -40,7 +40,7 @@ class Rest:
         self._step_s = self._charged_s = self._began_s = 0.0
         self._unpatch = weakref.finalize(self, interception.install_frequent().close)
 
-    def consider(self, step: StepProgress) -> None:
+    def consider(self, step: FollowedStep) -> None:
         """Note a training step that was not simply native."""
         statistics = self._store.statistics
         if step.first is None or not self._store.policy.adapts:

@@ -18,8 +18,8 @@ from manyhands._internal.torch_compat.storages import has_storage, storage_id
 from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.engine.tape.defer.exports import CHANGED_RESULT
 from manyhands.engine.tape.follow.boundaries import FACTORIES
-from manyhands.engine.tape.follow.progress import StepProgress
 from manyhands.engine.tape.follow.rewrites import INDEXING
+from manyhands.engine.tape.follow.step import FollowedStep
 from manyhands.engine.tape.ir.calls import copy_results, copy_values_, has_side_effect, is_foreign_function
 from manyhands.engine.tape.ir.functions import PureFunction
 from manyhands.engine.tape.ir.instructions import flatten
@@ -44,11 +44,9 @@ _TAKING_NUMBERS = frozenset({
 })  # fmt: skip
 _PLAIN = PLAIN_TYPES | {torch.Size}
 _TAKING_ONLY_NUMBERS = frozenset({"zeros", "ones", "empty"})
-#: The step's ``__torch_function__``.
-Handler = Callable[..., Any]
 
 
-def call_aside(step: StepProgress, handle: Handler, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+def call_aside(step: FollowedStep, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Make a call with numbers or copies in the place of tensors, or return `MISS`."""
     if func is copy_results or not step.takes_side_calls or get_function_name(func) in DESCRIPTIONS:
         return MISS
@@ -57,23 +55,21 @@ def call_aside(step: StepProgress, handle: Handler, func: Any, args: Sequence[An
     if not (func in FACTORIES or step.has_part_in((*args, *kwargs.values()))):
         return MISS
     if numbers := _list_numbers(func, args, kwargs):
-        values = {id(x): handle(Tensor.item, (), (x,)) for x in numbers}
+        values = {id(x): step.__torch_function__(Tensor.item, (), (x,)) for x in numbers}
         places = _find_number_places(func, args)
         given = tuple(substitute(x, values) if place in places else x for place, x in enumerate(args))
-        return handle(func, (), given, substitute(kwargs, values))
+        return step.__torch_function__(func, (), given, substitute(kwargs, values))
     is_inference = torch.is_inference_mode_enabled() and not (step.context.is_inference or torch.is_grad_enabled())
     if is_inference or _describe_call(func, args, kwargs) in step.store.side_calls.get(func, ()):
-        return call_on_copies(step, handle, func, args, kwargs)
+        return call_on_copies(step, func, args, kwargs)
     return MISS
 
 
-def call_on_copies(
-    step: StepProgress, handle: Handler, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> Any:
+def call_on_copies(step: FollowedStep, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Let torch compute a call on copies of the step's results, or return `MISS`."""
     if not (own := _list_read_tensors(step, func, args, kwargs)):
         return MISS
-    copies = handle(copy_results, (), tuple(own))
+    copies = step.__torch_function__(copy_results, (), tuple(own))
     copies = [copy.requires_grad_(x.requires_grad) for x, copy in zip(own, copies, strict=True)]
     replacements, fingerprints = dict(zip(map(id, own), copies, strict=True)), list(map(_take_fingerprint, copies))
     result = step.pass_on(func, substitute(args, replacements), substitute(kwargs, replacements))
@@ -89,7 +85,7 @@ def call_on_copies(
     return MISS if not has_written and _depends_on(result, copies) else result
 
 
-def learn_side_call(step: StepProgress, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> bool:
+def learn_side_call(step: FollowedStep, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> bool:
     """Let later steps make a call aside that a log has just run; return False if they cannot."""
     if not (step.takes_side_calls and _are_plain(args, kwargs)):
         return False
@@ -115,7 +111,7 @@ def _take_fingerprint(x: Tensor) -> tuple[int, int]:
     return tensor_version(x), compute_checksum(x)
 
 
-def _list_read_tensors(step: StepProgress, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Tensor]:
+def _list_read_tensors(step: FollowedStep, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Tensor]:
     """Return the step's results among the arguments of a call, if copies can stand for them."""
     tensors = {id(x): x for x in flatten((*args, *kwargs.values())) if isinstance(x, Tensor)}.values()
     if not all(map(has_storage, tensors)):

@@ -1,50 +1,29 @@
 """The rows that open a step or a region which begins just like the last ones, and so needs no decision.
 
-They guard what `StepProgress.begin_region` would look up, and Python can take over after them.
+They guard what `FollowedStep.begin_region` would look up, and Python can take over after them.
 """
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Container
-from typing import NamedTuple, Protocol
-
-from torch import Tensor
+from typing import NamedTuple
 
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.modes import are_subclasses_enabled
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import WalkerRow
-from manyhands.engine.tape.defer.surroundings import Surroundings
 from manyhands.engine.tape.follow.states import Scope
+from manyhands.engine.tape.follow.step import FollowedStep
 from manyhands.engine.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engine.tape.match.arguments import CALL_ARGUMENTS
 from manyhands.engine.tape.policy import decisions
 from manyhands.engine.tape.policy.starts import StepStartRecord
-from manyhands.engine.tape.policy.store import ProgramStore
 from manyhands.engine.tape.replay.steps import ProgramReplay
 
 #: So many programs with the same first function get a table, each after so many uses.
 MAX_OPENERS, MIN_USES = 16, 2
 #: The rows of an `Opening` read these.
 STEP, STORE = w.local("step"), w.local("store")
-
-
-class OpenedStep(Protocol):
-    """The members of `StepProgress` that those rows use."""
-
-    store: ProgramStore
-    scope: Scope
-    context: Surroundings
-    first: StepStartRecord | None
-    product: Tensor | None
-    passed: frozenset[int]
-    ignored: Container[int]
-    is_in_loop: bool
-    has_casts: bool
-
-    def begin_replay(self, start: StepStartRecord, replay: ProgramReplay) -> None:
-        """Match the calls from this one on against a program."""
 
 
 class Opening(NamedTuple):
@@ -56,11 +35,11 @@ class Opening(NamedTuple):
     begin: WalkerRow
 
 
-def add_opening(step: OpenedStep, start: StepStartRecord, replay: ProgramReplay) -> None:
+def add_opening(step: FollowedStep, start: StepStartRecord, replay: ProgramReplay) -> None:
     """Let a table open the later regions of a program that has just run, if its first call alone leads to it."""
     if replay.uses < MIN_USES or replay not in start.replays:
         return
-    store, scope, is_inference, later = step.store, step.scope, step.context.is_inference, w.fields(STEP, type(step))
+    store, scope, is_inference, later = step.store, step.scope, step.context.is_inference, w.fields(STEP, FollowedStep)
     transcript = replay.tape.transcript
     call = transcript.calls[0]
     tensors = [slot for n in iter_slots(call.arguments) if (slot := transcript.slots[n]).base >= 0]

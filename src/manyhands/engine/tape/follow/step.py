@@ -1,91 +1,146 @@
-"""Intercepts the torch calls of one training step, which are replayed natively, logged for recording, or left to torch.
+"""The state of one step: its open region, which a program or a log handles, and the way back to torch.
 
-The user's Python runs in every step, so branches, hooks, counters and annealed weights need no analysis. Calls that
-involve neither a parameter nor a result of the step, such as slicing a batch, are torch's; their results are inputs.
-A call that cannot be deferred ends a region, and the next call on a parameter begins another.
+Three modules of functions work on a step:
+
+    routing     decides for each torch call whether it is replayed, logged, or left to torch
+    endings     ends a region or the whole step, with its program or by recording one
+    accounting  adds the counts and times of a finished step to the statistics
 """
 
 from __future__ import annotations
 
 import functools
-import operator
+import threading
 import weakref
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping, Sequence
+from time import perf_counter
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from manyhands._internal.call_watch import get_function_name, list_modes_above, push_below_watchers
+from manyhands._internal.call_watch import list_modes_above, push_below_watchers
 from manyhands._internal.patching import replaying_threads
-from manyhands._internal.plain_types import is_parameter_type, is_plain_type
+from manyhands._internal.plain_types import is_parameter_type
+from manyhands._internal.recording_mode import RecordingMode
 from manyhands._internal.torch_compat.modes import (
-    are_subclasses_enabled,
-    dispatch_mode_count,
     function_mode_count,
-    is_only_function_mode,
     list_dispatch_modes,
     list_function_modes,
     remove_function_mode,
-    without_function_modes,
-    without_subclasses,
 )
-from manyhands._internal.torch_compat.storages import IDENTITY_ATTRIBUTES
-from manyhands._internal.torch_compat.tensors import list_sparse_entries
+from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.storages import has_storage, storage_id
 from manyhands.engine.operators.bindings import kernels
-from manyhands.engine.operators.half_precision import is_widened
-from manyhands.engine.tape.defer.costs import BORDER_S
-from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, is_plain_input
-from manyhands.engine.tape.defer.placeholders import resolve
-from manyhands.engine.tape.follow import boundaries, interception, packed_sequences, rewrites, side_calls
-from manyhands.engine.tape.follow.endings import DividedStep
-from manyhands.engine.tape.follow.progress import NUMBERS_AND_NONE
-from manyhands.engine.tape.follow.single_calls import table
-from manyhands.engine.tape.follow.single_calls.large_inputs import SPARSE
-from manyhands.engine.tape.follow.states import CLOSED, LOGGING, Scope
-from manyhands.engine.tape.ir.calls import copy_results, has_side_effect, is_in_place
-from manyhands.engine.tape.ir.instructions import flatten
-from manyhands.engine.tape.ir.reasons import Cause, Reason, match_step_errors
-from manyhands.engine.tape.ir.sizes import MIN_SYMBOL
+from manyhands.engine.tape.compile.executable import ShapeDependsOnValues
+from manyhands.engine.tape.defer import surroundings
+from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON
+from manyhands.engine.tape.defer.costs import LOG_S
+from manyhands.engine.tape.defer.placeholders import Computation
+from manyhands.engine.tape.follow import boundaries, interception
+from manyhands.engine.tape.follow.states import CLOSED, LOGGING, OPENING, REPLAYING, SOURCES, RegionState, Scope
+from manyhands.engine.tape.ir.calls import CallEffect
+from manyhands.engine.tape.ir.functions import PureFunction
+from manyhands.engine.tape.ir.reasons import Cause, ConcurrentDraw, Reason
 from manyhands.engine.tape.ir.switches import read_autocast
-from manyhands.engine.tape.match.log import DESCRIPTIONS, EXPORTS, READS, SEARCHES, CallLog, find_kind_obstacle
-from manyhands.engine.tape.match.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
-from manyhands.engine.tape.match.tape import MISS, Tape
-from manyhands.engine.tape.replay.gradients import GRAD
+from manyhands.engine.tape.match.log import EARLIER_GRAPH, CallLog
+from manyhands.engine.tape.match.subclasses import CastResults
+from manyhands.engine.tape.match.tape import Tape
+from manyhands.engine.tape.match.thresholds import THRESHOLD_LOOP
+from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL
+from manyhands.engine.tape.policy.decisions import NEVER, TOO_DIVIDED
+from manyhands.engine.tape.policy.starts import StepStartRecord
+from manyhands.engine.tape.policy.store import ProgramStore
+from manyhands.engine.tape.replay.steps import ProgramReplay
 
-RARE_SELECTION = Reason("a mask selects at most one value", Cause.VARYING_SHAPE)
-#: Calls on parameters that begin no step.
-_PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
-#: On a leaf, these are no part of a step.
-_LEAF_ACCESS = frozenset({GRAD.__get__, GRAD.__set__, *(getattr(Tensor, name).__get__ for name in IDENTITY_ATTRIBUTES)})
-#: Nor are these on a tensor from outside, such as the last step's loss.
-_OUTSIDE_READS = frozenset({Tensor.item, Tensor.tolist, Tensor.__float__, Tensor.__bool__, Tensor.__format__})
-_ACCESSES = _LEAF_ACCESS | _OUTSIDE_READS
-_WITHOUT_WEIGHTS = NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype, torch.device}
-_READING = READS | EXPORTS | SEARCHES
-_EQUALITIES = frozenset({Tensor.__eq__, Tensor.__ne__})
-_REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | _EQUALITIES | {torch.as_tensor, *packed_sequences.REWRITES}
-_is_grad_enabled, _is_inference = torch.is_grad_enabled, torch.is_inference_mode_enabled
-_as_tensor = torch.as_tensor
-_DATA: Any = Tensor.data
-_CHECKPOINT = Scope.CHECKPOINT
-_requires_grad = operator.attrgetter("requires_grad")
+#: After this many steps in a row that began with frozen layers and got no program, such layers run on their own.
+MAX_FROZEN_FAILURES = 8
+STEP_DIFFERS_REASON = Reason("the step differs from the recorded ones", Cause.VARYING_CALLS)
+_STEP, _CALL = Scope.STEP, Scope.CALL
+NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
+NO_IDS: frozenset[int] = frozenset()
 
 
-class FollowedStep(DividedStep, interception.StepMode):
-    """The function mode of one step, on the thread that has begun it."""
+class FollowedStep(interception.StepMode):
+    """One step, which is also the function mode of the thread that has begun it. Any thread with ``lock`` may
+    `give_up`. `routing` defines its ``__torch_function__``.
+    """
 
-    #: The id of the parameter of the `product`, until that has begun a region.
-    _product_weight = 0
+    #: The ids of the parameters that never begin a region.
+    ignored: Container[int] = ()
+    #: Whether the model with which it has begun is garbage.
+    is_orphaned = False
+    #: Whether any call may begin the next region, and whether the call that has just ended one begins it.
+    is_after_cut = begins_again = False
+    #: Whether the last region has ended between two rounds of a loop.
+    is_in_loop = False
+    #: The place of the model's call that has begun the step.
+    site: Hashable = None
+    #: Whether its first call has had only frozen parameters.
+    begins_frozen = False
+    #: The place of its last backward pass after which it has gone on.
+    retaining_site: Hashable = None
+    #: The result of a single native call on a parameter.
+    product: Tensor | None = None
+    #: The id of that parameter, until the result has begun a region.
+    product_weight = 0
+    #: The time of the calls that were passed on to torch.
+    passed_s = 0.0
+    #: When it has turned out to have no backward pass. It may stay open for long, so only modules' calls count then.
+    idle_since_s: float | None = None
     #: The input of the model's call that has begun the step, if it is so large that arithmetic on it should be native.
     batch: weakref.ref[torch.UntypedStorage] | None = None
     #: Those that the loop had entered within the step, when this mode has left.
     _modes_above: Sequence[Any] = ()
+    #: The checkpoints that have begun within it.
+    checkpoints = 0
+    #: If it follows a checkpointed function: discards what that has noted so far, and returns its new context.
+    restart_checkpoint: Callable[[], surroundings.Surroundings] | None = None
+    #: Tells that checkpoint from those of other layers, whose first calls may have no parameter.
+    checkpoint_key: tuple[int, ...] = ()
 
-    @property
-    def takes_functions(self) -> bool:
-        """Whether it also handles a pure `autograd.Function`. Only running one shows whether it has to be declined."""
-        return self._may_learn_cuts and not self.reason and "pure_functions" not in self.store.disabled
+    def __init__(
+        self,
+        store: ProgramStore,
+        lock: threading.RLock,
+        computation: Computation,
+        scope: Scope,
+        context: surroundings.Surroundings,
+    ) -> None:
+        #: Why torch computes the rest of this step, and why it has computed or divided an earlier part.
+        self.reason: Reason | None = None
+        self.cause: Reason | None = None
+        self.state = CLOSED
+        #: Of the step's first region, and of the open one.
+        self.first: StepStartRecord | None = None
+        self.start: StepStartRecord | None = None
+        self.replay: ProgramReplay | None = None
+        self.tape: Tape | None = None  # of the replay, or the one that is being recorded
+        self.log: CallLog | None = None
+        #: The ids of the parameters of a region that torch is computing, which begin no other.
+        self.passed = NO_IDS
+        self.native_calls = self.torch_calls = 0
+        #: Those of them that were logged.
+        self.logged_calls = 0
+        #: Whether it has begun in the parent process, which counts it.
+        self.is_inherited = False
+        #: All calls that were intercepted only to be passed on to torch, and what the programs have saved by estimate.
+        self.passed_calls = 0
+        self.saved_s = 0.0
+        #: Whether any region has had a program or a log, and whether any has had a cast.
+        self.was_followed = self.has_casts = False
+        self.thread = threading.current_thread()
+        self.thread_id = threading.get_ident()
+        self.lock = lock
+        self.scope = scope
+        self.context = context
+        self.store = store
+        self.computation = computation
+        self.casts = CastResults()
+        self.began_s = store.statistics.read_clock()
+        self.has_regions = scope is _CALL or scope is _STEP
+        # Torch computes the step that finds a cut, so a resumed run would round differently.
+        self.may_learn_cuts = self.has_regions and not store.policy.may_resume
 
     def prepare(self, obstacle: Reason | None, batch: Any, site: Hashable) -> None:
         """Note why it cannot be followed, if so, and the input and the place of the call that begins it."""
@@ -113,320 +168,245 @@ class FollowedStep(DividedStep, interception.StepMode):
                 _close_finished_logs()
         return was_active
 
-    def finish_call(self) -> None:
-        """Stop intercepting calls, and compute the open region."""
-        with self.lock:
-            self.leave()
-            self.finish_region()
+    def note_garbage(self, parameters: Collection[int]) -> None:
+        """Note that the module of the parameters with these ids is gone."""
+        self.is_orphaned |= self.first is not None and not self.first.used.isdisjoint(parameters)
 
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if (
-            func in _REWRITTEN
-            and not (self.reason or kwargs)
-            and (result := self._rewrite(func, types, args)) is not MISS
-        ):
-            return result
-        if (
-            (func in self.store.side_calls or _is_inference() is not self.context.is_inference)
-            and self.state is not CLOSED
-            and (result := side_calls.call_aside(self, self.__torch_function__, func, args, kwargs or {})) is not MISS
-        ):
-            return result
-        with self.lock:
-            if self.state is CLOSED and not self.reason:
-                try:
-                    for open_region in self.store.openers.get(func, ()):
-                        if open_region(self, func, args, kwargs):
-                            break
-                except match_step_errors() as error:
-                    self.fail(func, error)
-            tape = self.tape
-            if tape is None or (types and not PLAIN_TYPES.issuperset(types)):
-                result = MISS if self.reason else self._handle(func, types, args, kwargs or {})
-            elif (self.has_casts and self.casts.live) or not are_subclasses_enabled():
-                result = self._handle(func, types, args, kwargs or {})
-            else:
-                try:
-                    if (result := tape.calls[tape.position](tape, func, args, kwargs)) is not MISS:
-                        return result
-                except match_step_errors() as error:
-                    self.fail(func, error)
-                    result = MISS
-                else:
-                    is_outside = self._is_surely_outside(tape, (*args, *kwargs.values()) if kwargs else args)
-                    if not is_outside or self._joins_region(func, args):
-                        result = self._follow_unexpected(tape, func, args, kwargs or {})
-                        if result is MISS and self.state is LOGGING:
-                            result = self._handle_plain(func, args, kwargs or {})
-        if result is not MISS:
-            return result
-        if self.begins_again:
-            self.begins_again = False
-            return self.__torch_function__(func, types, args, kwargs)
-        self.passed_calls += 1
-        if self.scope is _CHECKPOINT and has_side_effect(func, kwargs or {}):
-            with self.lock:
-                self.give_up(Reason("a checkpointed function changes a tensor or a generator of its own"))
-        if self.state is not LOGGING and dispatch_mode_count():
-            remove_finished_modes()
-            if self.reason and dispatch_mode_count():  # under which torch finds no handler for placeholders
-                args, kwargs = resolve(args), kwargs and {name: resolve(x) for name, x in kwargs.items()}
-        elif self.state is CLOSED and func in table.RULES and self._may_learn_cuts and not self.reason:
-            result = self._compute_alone(func, args, kwargs or {})
-        return self.pass_on(func, args, kwargs or {}) if result is MISS else result
+    # -- what belongs to it --------------------------------------------------------------------------------------------
 
-    def _rewrite(self, func: Any, types: Any, args: Sequence[Any]) -> Any:
-        """Handle a call that no log can hold as others, or return `MISS`."""
-        disabled = self.store.disabled
-        if func in rewrites.INDEXING:
-            if type(args[1]) in (int, slice) or not PLAIN_TYPES.issuperset(types):
-                return MISS
-            if "numpy_indices" not in disabled and (index := rewrites.convert_index(args[1])) is not None:
-                return self.__torch_function__(func, types, (args[0], index, *args[2:]))
-            place = rewrites.find_mask(args) if self._may_learn_cuts and self.first is not None else None
-            return MISS if place is None or "masks" in disabled else self._select(func, types, args, place)
-        if func in packed_sequences.REWRITES:
-            return self._rewrite_packed(func, args) if len(args) > 2 and type(args[1]) is Tensor else MISS
-        if ("sparse_products" if func in rewrites.PRODUCTS else "trivial_calls") in disabled:
-            return MISS
-        if func in _EQUALITIES:  # as torch answers ``x == None``
-            return NotImplemented if args[1] is None and PLAIN_TYPES.issuperset(types) else MISS
-        if func is _as_tensor:  # another mode may name a device
-            return args[0] if len(args) == 1 and type(args[0]) is Tensor and not function_mode_count() else MISS
-        if not (self._may_learn_cuts and rewrites.is_small_sparse_product(args)) or read_autocast():
-            return MISS
-        if args[1] is not self.product and (self.state is CLOSED or not self.has_part_in(args[1:])):
-            return MISS
-        self.saved_s += rewrites.SPARSE_ENTRY_S * len(list_sparse_entries(args[0])[1]) * (1 + args[1].requires_grad)
-        return rewrites.multiply_by_rows(self.call, *args)
+    @property
+    def takes_functions(self) -> bool:
+        """Whether it also handles a pure `autograd.Function`. Only running one shows whether it has to be declined."""
+        return self.may_learn_cuts and not self.reason and "pure_functions" not in self.store.disabled
+
+    @property
+    def takes_frozen_layers(self) -> bool:
+        """Whether the frozen layers with which its model begins are a part of it, and not calls of their own."""
+        return self.site is not None and not self.reason and self.store.frozen_failures < MAX_FROZEN_FAILURES
+
+    @property
+    def takes_side_calls(self) -> bool:
+        """Whether it uses `side_calls`."""
+        return (
+            self.scope is not Scope.CHECKPOINT and self.store.policy.adapts and "side_calls" not in self.store.disabled
+        )
 
     def takes_packed(self, data: Tensor) -> bool:
         """Return whether `packed_sequences` may take a call on this tensor."""
-        is_allowed = self._may_learn_cuts and "packed_sequences" not in self.store.disabled
+        is_allowed = self.may_learn_cuts and "packed_sequences" not in self.store.disabled
         return is_allowed and not read_autocast() and self.has_result(data)
 
-    def _rewrite_packed(self, func: Any, args: Sequence[Any]) -> Any:
-        data, counts, *others = args
-        if (
-            not self.takes_packed(data)
-            or data.dtype is not torch.float32
-            or function_mode_count()
-            or find_instances(args, {})
-        ):
-            return MISS
-        if self.shares_memory(counts):
-            (counts,) = self.call(copy_results, counts)
-        return packed_sequences.REWRITES[func](self.call, data, counts, *others) or MISS
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether torch computes it, and its layers are too small for native kernels of their own."""
+        return self.reason in (TOO_DIVIDED, TOO_SMALL) or bool(self.reason and self.first and self.first.is_light)
 
-    def _select(self, func: Any, types: Any, args: Sequence[Any], place: int) -> Any:
-        """Index by the positions of a mask's values. They are inputs, whose number becomes a symbol when it varies."""
-        parts = args[1] if type(args[1]) is tuple else (args[1],)
-        is_plain = is_plain_type(type(args[0])) and are_subclasses_enabled() and not function_mode_count()
-        if not (is_plain and self.first is not None and self.has_part_in(args)):
-            return MISS
-        decisions = self.store.decisions
-        if not decisions.rare_masks or boundaries.find_site() not in decisions.rare_masks:
-            positions = self.__torch_function__(Tensor.nonzero, (), (parts[place],))
-            self.saved_s -= BORDER_S
-            if len(positions) >= MIN_SYMBOL:
-                index = *parts[:place], *positions.unbind(1), *parts[place + 1 :]
-                return self.__torch_function__(func, types, (args[0], index, *args[2:]))
-            decisions.count_rare_selection(boundaries.find_site(), self.first)
-        if (
-            self.takes_side_calls
-            and not args[0].requires_grad
-            and (result := side_calls.call_on_copies(self, self.__torch_function__, func, args, {})) is not MISS
-        ):
-            return result
-        with self.lock:
-            self.cut(RARE_SELECTION)
-        self.passed_calls += 1
-        return func(*args)
+    def has_result(self, x: Tensor) -> bool:
+        """Return whether the open region computes a tensor."""
+        if self.state is CLOSED or type(x) is not Tensor:
+            return False
+        return self.log.is_result(x) if self.log else is_deferred_tensor(x)
+
+    def is_input(self, x: Tensor) -> bool:
+        """Return whether a call of the open region has already taken a tensor."""
+        return id(x) in self.tape.inputs.ids if self.tape else self.log is not None and self.log.has_seen(x)
+
+    def has_part_in(self, arguments: Iterable[Any]) -> bool:
+        """Return whether a call with these arguments belongs to the step."""
+        for x in arguments:
+            kind = type(x)
+            if kind in NUMBERS_AND_NONE:
+                continue
+            if isinstance(x, Tensor):
+                if x.requires_grad or is_parameter_type(kind) or x is self.product or self.shares_memory(x):
+                    return True
+            elif self.has_part_in(_list_parts(x)):
+                return True
+        return False
+
+    def shares_memory(self, x: Tensor) -> bool:
+        """Return whether a tensor is a result of the step, or shares memory with a parameter or with what it writes."""
+        tape = self.tape
+        if tape is None:
+            return self.log is not None and (self.log.is_shared_with_step(x) or is_deferred_tensor(x))
+        if not has_storage(x):
+            return False
+        storage = storage_id(x)
+        return (
+            storage in tape.weights.storages
+            or storage in tape.inputs.written_storages
+            or storage in tape.placeholders.storages
+        )
 
     def call(self, func: Any, *args: Any) -> Any:
         """Handle a call on plain tensors that stands for a part of another."""
         return self.__torch_function__(func, (), args)
 
-    def _joins_region(self, func: Any, args: Sequence[Any]) -> bool:
-        """Return whether a call belongs into the open region, although it takes nothing of the step."""
-        if _is_inference() is not self.context.is_inference:
-            return False
-        if func in boundaries.FACTORIES:  # its result would be an input, which is copied in each step
-            return self.first is not None and self.first.fills_tensors
-        if boundaries.expands_input(self._is_input, func, args):
-            return self.store.policy.adapts and "batch_features" not in self.store.disabled
-        return self._expands_batch(func, args)
-
-    def _is_input(self, x: Tensor) -> bool:
-        return id(x) in self.tape.inputs.ids if self.tape else self.log is not None and self.log.has_seen(x)
-
-    def _expands_batch(self, func: Any, args: Sequence[Any]) -> bool:
-        return self.batch is not None and boundaries.expands_batch(self.batch(), func, args)
-
-    def _compute_alone(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Compute a call between regions by a native kernel, or return `MISS`."""
-        was_active, kernels.deferral.is_active = kernels.deferral.is_active, False
-        try:
-            with self.lock, interception.hide_step():
-                if (native := table.choose(func, args, kwargs)) is None:
-                    return MISS
-                result = native.run()
-        finally:
-            kernels.deferral.is_active = was_active
-        self.saved_s += native.saved_s
-        if native.algorithm == SPARSE and (weights := [id(x) for x in args if is_parameter_type(type(x))]):
-            self.product, self._product_weight = result, weights[0]
+    def pass_on(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Let torch compute a call that is no part of the step."""
+        began_s = perf_counter()
+        result = func(*args, **kwargs)
+        self.passed_s += perf_counter() - began_s
         return result
 
-    def _handle(self, func: Any, types: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Replay or log a torch call; return `MISS` if it is simply torch's."""
-        if not are_subclasses_enabled():
-            if instances := find_instances(args, kwargs):
-                return self._handle_instances(func, args, kwargs, instances)
-        elif types and not PLAIN_TYPES.issuperset(types):
-            if self.has_regions and not function_mode_count():
-                return NotImplemented  # torch asks the classes now, and this mode sees what they call
-            with without_function_modes():
-                is_affected = self.has_part_in((*args, *kwargs.values()))
-            if is_affected:
-                self.give_up(SUBCLASS)
-            return MISS
-        elif self.casts.live and find_instances(args, kwargs):  # in a list that torch does not search
-            self.cut(SUBCLASS)
-            return MISS
-        return self._handle_plain(func, args, kwargs)
+    # -- opening a region ----------------------------------------------------------------------------------------------
 
-    def _handle_instances(
-        self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], instances: Sequence[Tensor]
-    ) -> Any:
-        """Handle the real call that a subclass makes."""
-        if func == _DATA.__set__ and (aliases := self.casts.list_aliases(args[0])):
-            self.give_up(CHANGED_INPUT)
-            for alias in aliases:  # autograd has saved them, and would have saved the instance
-                func(alias, args[1])
-            return MISS
-        is_cast = any(self.casts.find(x) is not None for x in instances)
-        arguments = flatten((*args, *kwargs.values()))
-        if not is_cast and (get_function_name(func) in DESCRIPTIONS or not self.has_part_in(arguments)):
-            return MISS
-        if (plain := self.casts.unwrap(func, args, kwargs, instances) if self.has_regions else None) is None:
-            self.cut(SUBCLASS)
-            return MISS
-        # The end of a region empties a result into its cast, so torch must get the arguments as they were given.
-        result = self._handle_plain(func, substitute(args, plain), substitute(kwargs, plain))
-        return substitute(result, {id(plain[id(x)]): x for x in instances})
+    def move(
+        self,
+        state: RegionState,
+        start: StepStartRecord | None = None,
+        handler: CallLog | Tape | ProgramReplay | None = None,
+    ) -> None:
+        """Enter a state, with the record of the open region and what handles its calls there."""
+        assert self.state in SOURCES[state], (self.state, state)
+        log: Any = handler if state is LOGGING else None
+        replay = handler if isinstance(handler, ProgramReplay) else None
+        tape = replay.tape if replay else handler if isinstance(handler, Tape) else None
+        self.state, self.start, self.log, self.replay, self.tape = state, start, log, replay, tape
 
-    def cast(self, x: Tensor, kind: Any) -> Tensor | None:
-        """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
-        if self.state is CLOSED or not self.has_regions or not is_followable(kind) or not is_only_function_mode(self):
-            return None
-        source = x if type(x) is Tensor else self.casts.find(x)
-        if source is None or not self.has_result(source):
-            return None
-        with without_subclasses():
-            alias = x[...]  # the same operator, but seen by this mode
-        if self.state is CLOSED:  # that call has ended the region
-            return None
-        self.saved_s, self.has_casts = self.saved_s - 2 * BORDER_S, True
-        return alias if kind is Tensor else self.casts.add(alias, kind)
-
-    def _handle_plain(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        if func in _ACCESSES and self._is_outside_access(func, args):
-            return MISS
-        if self.state is CLOSED:
-            self._consider_start(func, (*args, *kwargs.values()))
-            if self.state is CLOSED:
-                return MISS
-        if self.tape is not None and (result := self.follow(func, args, kwargs)) is not MISS:
-            return result
-        if self.state is not LOGGING:
-            return MISS
-        is_first = (
-            self.log is not None and not self.log.transcript.calls and self.start is not None and self.start.is_anywhere
+    def begin_region(self, func: Any, key: tuple[int, ...], tensors: Sequence[Tensor], *, is_anywhere: bool) -> None:
+        """Replay or log from this call on ``tensors`` on, unless that is not worth it."""
+        store, has_grad = self.store, torch.is_grad_enabled()
+        start = store.find_start(
+            (func, key, has_grad, self.scope, self.context.is_inference, self.is_in_loop), key, is_training=has_grad
         )
-        if is_first or self.has_part_in((*args, *kwargs.values())) or self._joins_region(func, args):
-            return self.run_logged(func, args, kwargs)
-        return MISS
+        self.move(OPENING, start)
+        self.is_after_cut, start.is_anywhere = False, is_anywhere and self.first is not None
+        start.is_in_loop = self.is_in_loop
+        if self.first is None:
+            self._note_first(start)
+        if self.scope is _CALL or self.may_learn_cuts:
+            start.size = sum(map(Tensor.numel, tensors))
+        if start is self.first and store.decisions.has_lost(start):
+            self.move(CLOSED)
+            self.give_up(TOO_DIVIDED)
+        elif start.small_sizes and (reason := store.decisions.recall_small(start)):
+            self.move(CLOSED)
+            self.passed, self.cause = start.parameters, self.cause or reason
+            self.passed_calls += 1
+        elif not start.skips and (replay := store.find_replay(start)):
+            self.begin_replay(start, replay)
+        elif reason := start.cuts.get((0, func)):
+            self.move(CLOSED)
+            self.cause, self.is_after_cut = self.cause or reason, self.may_learn_cuts
+        elif store.decisions.is_worth_logging(start):
+            store.make_way(start)
+            self.move(LOGGING, start, self._open_log(start, self.context))
+            self.was_followed = True
+        else:
+            self.pass_region(NEVER if store.decisions.mode is RecordingMode.NEVER else start.reason or RARE)
 
-    def _consider_start(self, func: Any, arguments: Sequence[Any]) -> None:
-        """Begin a region if this call can: a step's first that autograd records, one on a parameter that is new to the
-        step, the first after a cut, or one that expands the batch.
-        """
-        has_grad = _is_grad_enabled()
-        if (not has_grad and self.scope is not Scope.CALL) or _is_passive(func):
+    def _open_log(self, start: StepStartRecord, context: surroundings.Surroundings) -> CallLog:
+        log = CallLog(context)
+        log.changing = start.changing
+        return log
+
+    def begin_replay(self, start: StepStartRecord, replay: ProgramReplay) -> None:
+        """Match the calls from this one on against a program."""
+        tape = replay.tape
+        tape.begin()
+        tape.context = self.context
+        self.state, self.start, self.replay, self.tape = REPLAYING, start, replay, tape
+        self.was_followed, self.is_after_cut = True, False
+        replaying_threads.add(self.thread_id)
+        if self.first is None:
+            self._note_first(start)
+
+    def _note_first(self, start: StepStartRecord) -> None:
+        self.first = start
+        if self.store.early.is_needed:  # the time until now has gone to loading data
+            self.began_s = self.store.statistics.read_clock()
+
+    # -- leaving calls to torch ----------------------------------------------------------------------------------------
+
+    def give_up(self, reason: Reason) -> None:
+        """Let torch compute the open region and the rest of the step."""
+        if not self.reason:
+            self.reason = reason
+            self.store.statistics.note_place(reason)
+            if self.start is not None and self.store.policy.may_resume:
+                self.start.gives_up = True
+            self.abandon(reason)
+            if reason == NO_BACKWARD_REASON and self.scope is _STEP:
+                self.idle_since_s = self.store.statistics.read_clock()
+
+    def abandon(self, reason: Reason, *, logs: bool = False, counts: bool = True) -> None:
+        """Let torch compute the calls of the open region so far. With ``logs``, go on by logging it."""
+        tape, log, replay, start = self.tape, self.log, self.replay, self.start
+        self.move(CLOSED)
+        if start is None:
             return
-        is_anywhere = self.is_after_cut or self._expands_batch(func, arguments)
-        is_usual = self.first is not None and not (self._product_weight or is_anywhere)
-        if is_usual and _WITHOUT_WEIGHTS.issuperset(map(type, arguments)):
-            for x in arguments if has_grad else ():
-                if type(x) is Tensor and x.requires_grad:
-                    self.torch_calls += 1
-                    break
-            return
-        tensors = [x for x in flatten(arguments) if isinstance(x, Tensor)]
-        is_recorded = has_grad and any(map(_requires_grad, tensors))
-        weights = [x for x in tensors if is_parameter_type(type(x))]
-        if self.first is None and self.scope is not Scope.CALL:
-            begins = is_recorded
-            if not begins and weights and self.takes_frozen_layers and not any(map(find_kind_obstacle, weights)):
-                begins = self.begins_frozen = True
-        else:  # a parameter tells this region from others
-            begins = any(x not in self.passed and x not in self.ignored for x in map(id, weights))
-        product, weight = self.product, self._product_weight
-        if begins or (weight and any(x is product for x in tensors)):
-            if self.first is None and (obstacle := next(filter(None, map(find_kind_obstacle, weights)), None)):
-                self.give_up(obstacle)
+        self.store.early.is_needed |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
+        replaying_threads.discard(self.thread_id)
+        if log is not None:
+            self.logged_calls += len(log.transcript.calls) or 1
+            log.reason = log.reason or reason
+            log.close()
+            calls = log.transcript.calls
+            self.torch_calls += len(calls)
+            if not calls or calls[-1].effect is not CallEffect.ENDS:
+                self.store.decisions.count_log(start, log.transcript, is_typical=reason == THRESHOLD_LOOP)
+        if replay is not None:
+            replay.discard_run()
+            if replay.flaw:
+                self.store.drop(start, replay)
+        waste = 0.0
+        if tape is not None:
+            position = tape.position
+            waste = position * LOG_S / max(replay.cost.gain_s, LOG_S) if replay else 0.0
+            earlier, self.reason = self.reason, reason  # which stays if torch raises an error
+            log = tape.recover(functools.partial(self._open_log, start) if logs else None)
+            self.reason = earlier
+            if log is not None:
+                self.move(LOGGING, start, log)
+                self.casts.renew()
                 return
-            self._product_weight = 0
-            key = tuple([id(x) if is_parameter_type(type(x)) else weight if x is product else x.dim() for x in tensors])
-            self.begin_region(func, key if weights else key + self.checkpoint_key, tensors, is_anywhere=False)
-        elif is_anywhere and not weights:
-            has_work = is_recorded or self.scope is Scope.CALL or self._expands_batch(func, arguments)
-            if has_work and _can_begin_anywhere(func, tensors):
-                # One line of code may serve layers of several widths.
-                widths = [x.shape[-1] if x.dim() > 1 else -x.dim() for x in tensors]
-                self.begin_region(func, (*boundaries.find_site(), *widths), tensors, is_anywhere=True)
-        self.torch_calls += self.state is CLOSED and is_recorded
+            self.torch_calls += position
+        self.casts.fill()
+        self.cause = self.cause or reason
+        self.store.statistics.note_place(reason)
+        if reason == TOO_SMALL:
+            start.small_sizes[start.size] = self.cause
+        counted = (self.cause if reason == TOO_SMALL else reason) if counts else None
+        self.store.decisions.count_torch(start, counted, waste)
+        if not self.has_regions:
+            self.reason = self.reason or reason
 
-    def follow(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Match a torch call against the recorded steps and return its result, or `MISS`. If the call is part of the
-        step and matches none, the calls so far are computed first.
-        """
-        assert self.tape is not None
-        try:
-            if (result := self.tape.follow(func, args, kwargs)) is not MISS:
-                return result
-        except match_step_errors() as error:
-            self.fail(func, error)
-            return MISS
-        return self._follow_unexpected(self.tape, func, args, kwargs)
+    def pass_region(self, reason: Reason, *, logs: bool = False) -> None:
+        """Abandon the open region before its end, and watch for the next one if there may be any."""
+        start = self.start
+        assert start is not None
+        self.store.make_way(start)
+        self.passed_calls += 1
+        self.abandon(reason, logs=logs)
+        if self.state is CLOSED:
+            self.passed = start.parameters
+            goes_on = (start.leads_on or start.is_anywhere or self.native_calls) and not start.gives_up
+            self.reason = self.reason or (None if goes_on else reason)
 
-    def _follow_unexpected(self, tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        if func in _ACCESSES and self._is_outside_access(func, args):
-            return MISS
-        if not tape.position or self.has_part_in((*args, *kwargs.values())) or self._joins_region(func, args):
-            return self.deviate(func, args, kwargs)
-        if args and id(args[0]) in tape.inputs.ids and is_in_place(func):
-            self.give_up(CHANGED_INPUT)  # a copy of its values would not undo a change of its shape
-        return MISS
+    def fail(self, func: Any, error: Exception) -> None:
+        """Give up after an error of the tape, which torch raises in its own words if it is the user's."""
+        if isinstance(error, ConcurrentDraw) and self.tape and self.replay and self.start:
+            position = max(self.tape.states)  # a jump has several calls
+            if self.learn_cut(position, self.tape.transcript.calls[position].func, error.reason):
+                self.store.drop(self.start, self.replay)
+        elif isinstance(error, ShapeDependsOnValues) and self.tape and self.replay and self.start:
+            position = self.tape.position
+            if self.tape.transcript.calls[position].effect is CallEffect.RUNS and self.learn_cut(
+                position, func, Reason.of(error)
+            ):
+                self.store.drop(self.start, self.replay)
+        self.give_up(Reason.of(error))
 
-    def _is_surely_outside(self, tape: Tape, args: Sequence[Any]) -> bool:
-        """Recognize the commonest calls that have nothing to do with a replay, such as those on a counter."""
-        for x in args:
-            if type(x) is Tensor:
-                if x.requires_grad or x is self.product or id(x) in tape.inputs.ids or self.shares_memory(x):
-                    return False
-            elif type(x) not in _WITHOUT_WEIGHTS:
-                return False
+    def learn_cut(self, position: int, func: Any, reason: Reason) -> bool:
+        """Let later steps end a region before this call; return False if they may not."""
+        if self.start is None or not self.may_learn_cuts:
+            return False
+        if isinstance(func, PureFunction):  # a loop may call it in many places
+            func.is_declined = True
+        self.start.cuts[position, func] = reason
+        self.start.leads_on = True
         return True
-
-    def _is_outside_access(self, func: Any, args: Sequence[Any]) -> bool:
-        """Return whether one of the `_ACCESSES` is outside the step, like ``zero_grad`` before backward."""
-        x = args[0]
-        if func in _OUTSIDE_READS:
-            return type(x) is Tensor and not self.shares_memory(x)
-        is_leaf = is_parameter_type(type(x)) or (x.is_leaf and not self.shares_memory(x))
-        return is_leaf and not self.has_part_in(args[1:])
 
 
 def remove_finished_modes() -> None:
@@ -443,15 +423,10 @@ def _close_finished_logs() -> None:
             mode.close()
 
 
-@functools.lru_cache(maxsize=1024)
-def _is_passive(func: Any) -> bool:
-    name = get_function_name(func)
-    return name in _PASSIVE or (getattr(func, "__name__", "") == "__get__" and name not in ("T", "mT"))
-
-
-def _can_begin_anywhere(func: Any, tensors: Sequence[Tensor]) -> bool:
-    """Return whether a call computes new values from ordinary tensors of a type that has kernels."""
-    if has_side_effect(func, {}) or get_function_name(func) in _READING or not all(map(is_plain_input, tensors)):
-        return False
-    dtypes = {torch.float32 if is_widened(x.dtype) else x.dtype for x in tensors if x.is_floating_point()}
-    return dtypes == {torch.float32}
+def _list_parts(argument: Any) -> Iterable[Any]:
+    """Return the items of a list, tuple, slice or dict argument; an empty tuple for any other value."""
+    if isinstance(argument, list | tuple):
+        return argument
+    if isinstance(argument, slice):
+        return argument.start, argument.stop, argument.step
+    return argument.values() if isinstance(argument, dict) else ()
