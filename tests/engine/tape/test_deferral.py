@@ -365,7 +365,7 @@ def test_loop_that_logs_its_losses_and_their_sum_is_replayed(rows):
     assert acceleration.report().native_steps == 6
 
 
-def test_engine_rests_during_a_small_solver_after_two_logs():
+def test_engine_is_bypassed_during_a_small_solver_after_two_logs():
     model = nn.Sequential(nn.Linear(2, 2), nn.Tanh())
     with mh.accelerate() as acceleration:
         for _ in range(100):
@@ -374,7 +374,7 @@ def test_engine_rests_during_a_small_solver_after_two_logs():
             while t < 2:
                 y, t = model(y), t + 1
             y.sum().backward()
-        assert acceleration._follower.rest.is_active
+        assert acceleration._follower.bypass.is_active
         assert sum(start.logs for start in acceleration._follower.store._starts.values()) == 2
 
 

@@ -13,7 +13,7 @@ import manyhands as mh
 from manyhands import cli
 from manyhands._internal.torch_patches import list_patched
 from manyhands.engine.tape.defer import costs
-from manyhands.engine.tape.follow import rest, step, stock_calls
+from manyhands.engine.tape.follow import bypass, step, stock_calls
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.policy import backoff
 from manyhands.engine.tape.policy import decisions as policy
@@ -125,7 +125,7 @@ def test_small_calls_without_gradients_are_soon_not_intercepted(monkeypatch):
 
 
 def test_a_step_whose_regions_lose_is_soon_left_alone(monkeypatch):
-    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.004)
+    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.004)
 
     def compute(model, x, y, step, kept):
         logits = model(x)
@@ -199,14 +199,14 @@ def test_programs_that_take_turns_soon_begin_their_own_steps(period):
     assert not take_over.called
 
 
-def test_a_known_model_ends_the_rest_of_another(monkeypatch):
-    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.0)
-    monkeypatch.setattr(rest, "MAX_FAILED_STEPS", 4)
+def test_a_known_model_ends_the_bypass_of_another(monkeypatch):
+    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.0)
+    monkeypatch.setattr(bypass, "MAX_FAILED_STEPS", 4)
     whole, divided = nn.Linear(4, 4), TwoSmallRegions()
     with mh.accelerate() as acceleration:
         for model in [whole] * 5 + [divided] * 20:
             model(torch.randn(3, 4)).sum().backward()
-        assert acceleration._follower.rest.is_active
+        assert acceleration._follower.bypass.is_active
         before = acceleration.report().native_steps
         whole(torch.randn(3, 4)).sum().backward()
     assert acceleration.report().native_steps == before + 1
@@ -222,9 +222,9 @@ class Field(nn.Module):
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
-def test_small_native_evaluations_keep_off_a_rest_unless_the_calls_around_them_are_declined(monkeypatch, is_wrapped):
-    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.0)
-    monkeypatch.setattr(rest, "MAX_FAILED_STEPS", 16)
+def test_small_native_evaluations_prevent_a_bypass_unless_the_calls_around_them_are_declined(monkeypatch, is_wrapped):
+    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.0)
+    monkeypatch.setattr(bypass, "MAX_FAILED_STEPS", 16)
     monkeypatch.setattr(stock_calls, "FIRST_RECORDING", 2)
     model, field, x = TwoSmallRegions(), Field(), torch.randn(3, 4)
     expected = field(x).detach()
@@ -235,12 +235,12 @@ def test_small_native_evaluations_keep_off_a_rest_unless_the_calls_around_them_a
                 for _ in range(5):
                     torch.testing.assert_close((field if is_wrapped else field.net)(x), expected)
         assert acceleration.report().native_evaluations >= 50
-        assert acceleration._follower.rest.is_active == is_wrapped
+        assert acceleration._follower.bypass.is_active == is_wrapped
 
 
 def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next_model(monkeypatch):
-    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.0)
-    monkeypatch.setattr(rest, "MAX_FAILED_STEPS", 4)
+    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.0)
+    monkeypatch.setattr(bypass, "MAX_FAILED_STEPS", 4)
     model = TwoSmallRegions()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
 
@@ -255,7 +255,7 @@ def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next
         assert is_followed_after(2)
         assert not is_followed_after(18)
         assert (acceleration.report().steps, acceleration.report().native_updates) == (20, 19)
-        assert any(is_followed_after(1) for _ in range(20 * policy.RETRY_FACTOR))
+        assert any(is_followed_after(1) for _ in range(20 * bypass.BYPASS_FACTOR))
         assert not is_followed_after(20)
         before, other = acceleration.report().native_steps, nn.Linear(4, 4)
         for _ in range(3):
@@ -308,7 +308,7 @@ def test_episodes_whose_lengths_repeat_by_chance_get_no_extra_budget(costly, mon
 
 
 def test_regions_that_were_recorded_on_large_batches_are_judged_at_their_present_size(monkeypatch):
-    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.002)
+    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.002)
     layers = nn.ModuleList(nn.Sequential(nn.Linear(64, 64), nn.Tanh()) for _ in range(2))
     with mh.accelerate() as acceleration:
         for rows in [*range(8000, 8006), *[4] * 30]:

@@ -373,7 +373,7 @@ def test_tables_leave_the_counts_and_bits_that_python_does(way, count, monkeypat
                 store,
                 *store.steady,
                 own.early,
-                own.homes,
+                own.grad_buffers,
                 own.statistics,
                 store.decisions,
                 store._arena,

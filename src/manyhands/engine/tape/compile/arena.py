@@ -18,7 +18,7 @@ from manyhands.engine.tape.ir.sizes import get_hint
 
 HUGE_PAGE_B = 2**21
 CACHE_LINE_B = 64
-#: A block is reserved for programs up to so many times as large as the first. Untouched pages cost no memory.
+#: A block is reserved for programs up to this many times as large as the first. Untouched pages cost no memory.
 #: Windows charges for what earlier blocks have used as long as they exist, so there one block should serve all.
 HEADROOM = 64 if system.IS_WINDOWS else 4
 MAX_SMALL_RUNS = 64

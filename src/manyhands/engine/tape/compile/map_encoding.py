@@ -13,15 +13,7 @@ import torch
 
 from manyhands.engine.operators.bindings import library
 from manyhands.engine.tape.ir.instructions import Kernel, ProgramBuffer, View
-from manyhands.engine.tape.ir.maps import (
-    MAX_DIMS,
-    OPERAND_DTYPES,
-    REDUCTIONS,
-    Access,
-    Map,
-    Pattern,
-    may_overlap_itself,
-)
+from manyhands.engine.tape.ir.maps import MAX_DIMS, OPERAND_DTYPES, REDUCTIONS, Access, Map, Pattern, may_overlap_itself
 from manyhands.engine.tape.ir.shapes import count_threads, divide_evenly, divide_up, is_symbolic, round_up
 from manyhands.engine.tape.ir.sizes import get_hint, maximum
 
@@ -33,7 +25,7 @@ VECTOR_FLOATS = 16
 SCALAR_FLOATS = 4 * VECTOR_FLOATS
 #: The size of ``PartialSum``.
 PARTIAL_B = 48
-#: Threads share a map from so many elements times steps on; a step of `SLOW_STEPS` counts several times.
+#: Threads share a map from this many elements times steps on; a step of `SLOW_STEPS` counts several times.
 MIN_PARALLEL_WORK = 24_576
 SLOW_STEP_WORK = 6
 SLOW_STEPS = frozenset(

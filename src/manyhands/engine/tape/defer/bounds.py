@@ -13,12 +13,12 @@ from manyhands.engine.tape.ir.reasons import Cause, Reason, UnrecordableStep
 
 NO_BACKWARD_REASON = Reason("no backward pass follows the forward pass", Cause.NO_BACKWARD)
 MAX_CALLS = 20_000
-#: A step may copy so many bytes of inputs, and so many more for each byte of its parameters and results.
+#: A step may copy `FREE_INPUTS_B` of inputs, and `MAX_INPUT_RATIO` more for each byte of its parameters and results.
 FREE_INPUTS_B = 2**20
 MAX_INPUT_RATIO = 1
 #: The bytes of inputs that may stay alive for the log alone.
 MAX_DROPPED_INPUTS_B = 2**23
-#: A step ends when so many of its autograd nodes have died, and so many times as many as are alive.
+#: A step ends when its dead autograd nodes exceed `MAX_DEAD_NODES`, and `MAX_DEAD_RATIO` times the live ones.
 MAX_DEAD_NODES = 128
 MAX_DEAD_RATIO = 4
 

@@ -24,8 +24,8 @@ OPERATOR_S, BYTE_S, FLOP_S = 25e-6, 3e-10, 1.2e-11
 GAIN = 0.5
 #: What logging adds to a call, and recording to an operator.
 LOG_S, RECORD_S = 3e-4, 7e-4
-#: What following a call takes, and each passage between a program and torch, such as a region's end or its node.
-CALL_S, BORDER_S = 12e-6, 200e-6
+#: What following a call takes, and each transition between a program and torch, such as a region's end or its node.
+CALL_S, TRANSITION_S = 12e-6, 200e-6
 _PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # with the position of the left factor
 
 
@@ -90,13 +90,13 @@ class StepCost(NamedTuple):
         return StepCost(eager_s, gain_s, count * LOG_S, record_s + forward_s + eager_s, following_s, bulk_s)
 
     def scale(self, factor: float) -> StepCost:
-        """Return the cost of so many times its calls."""
+        """Return the cost of ``factor`` times its calls."""
         return StepCost(*(time_s * factor for time_s in self))
 
     def estimate_region_gain_s(self, nodes: int) -> float:
-        """Return what a region with so many autograd nodes saves, less all that it adds."""
-        return self.gain_s - self.following_s - (2 + nodes) * BORDER_S
+        """Return what a region with this number of autograd nodes saves, less all that it adds."""
+        return self.gain_s - self.following_s - (2 + nodes) * TRANSITION_S
 
     def pays_within(self, steps: float) -> bool:
-        """Return whether a program earns its recording in so many steps."""
+        """Return whether a program saves the time of its recording within this number of steps."""
         return steps * self.gain_s >= self.record_s + self.log_s

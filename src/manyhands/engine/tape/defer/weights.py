@@ -172,7 +172,7 @@ class StepWeights:
         self._versions: list[int] | None = None  # since the step began
         #: For each call, the `memory` table of the parameters on which it depends.
         self.tables: list[bytes] = []
-        #: Whether so much has been exposed since the recording that the step should be logged again.
+        #: Whether the parameters exposed since the recording cost enough that the step should be logged again.
         self.are_costly = False
         #: Whether the program may read them after any later pause. It is set before the first step.
         self.are_read_late = False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from manyhands.engine.tape.defer.costs import BORDER_S, CALL_S, GAIN
+from manyhands.engine.tape.defer.costs import CALL_S, GAIN, TRANSITION_S
 from manyhands.engine.tape.follow.states import Scope
 from manyhands.engine.tape.follow.step import STEP_DIFFERS_REASON, FollowedStep
 from manyhands.engine.tape.ir.reasons import Cause, Reason
@@ -46,7 +46,7 @@ def report_to(step: FollowedStep, outer: FollowedStep | None) -> None:
 def close_step(step: FollowedStep, reason: Reason, account: TimeAccount, on_reason: Callable[[Reason], object]) -> None:
     """Count a step, and pass on any further call for ``reason``. ``on_reason`` gets each new one of a whole step."""
     if step.is_inherited:
-        step.store.homes.are_zero = False
+        step.store.grad_buffers.are_zero = False
     elif (step.first or step.reason) if step.scope is _STEP else step.scope is _CALL:
         idle_s = 0.0 if step.idle_since_s is None else step.store.statistics.read_clock() - step.idle_since_s
         step.store.statistics.charge(step.began_s + idle_s, account, step.passed_s)
@@ -57,10 +57,10 @@ def close_step(step: FollowedStep, reason: Reason, account: TimeAccount, on_reas
 
 def _count(step: FollowedStep, on_reason: Callable[[Reason], object]) -> None:
     store, statistics, first, reason = step.store, step.store.statistics, step.first, step.reason or step.cause
-    store.homes.are_zero = False
+    store.grad_buffers.are_zero = False
     if first is not None:
-        first.leads_on &= step.was_followed
-        if not _was_logged(step) and (first.loss_s or _is_divided(step)):
+        first.has_later_regions &= step.was_followed
+        if not _was_logged(step) and (first.slowdown_s or _is_divided(step)):
             store.decisions.count_divided(first, step.saved_s, step.passed_calls)
     if first or reason:
         store.early.count_step(None if step.native_calls else reason)
@@ -89,7 +89,7 @@ def _is_divided(step: FollowedStep) -> bool:
     would take for the program's.
     """
     return bool(not step.reason and (step.cause or step.has_casts)) or GAIN * CALL_S * step.passed_calls > max(
-        step.saved_s, BORDER_S
+        step.saved_s, TRANSITION_S
     )
 
 

@@ -76,7 +76,7 @@ def _call_followed(
 ) -> Any:
     if follower.passing_thread == get_ident():
         return call(*args, **kwargs)
-    follower.rest.note_call(id(module()))
+    follower.bypass.note_call(id(module()))
     x = args[0] if args else None
     has_grad = torch.is_grad_enabled()
     if has_grad and follower.thread_id != get_ident():

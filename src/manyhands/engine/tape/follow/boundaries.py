@@ -16,21 +16,21 @@ from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.engine.tape.ir.calls import SlotRole
 from manyhands.engine.tape.match.tape import Tape
 
-#: From so many elements on, arithmetic on a model's input gains more in a program than its input costs there.
+#: From this many elements on, arithmetic on a model's input gains more in a program than its input costs there.
 MIN_FEATURE_ELEMENTS = 2**13
 _ARITHMETIC = "add sub mul div pow neg lt le gt ge abs square sqrt exp log log1p lgamma sin cos tanh sigmoid relu clamp"
 _ELEMENTWISE = frozenset({
     *(getattr(owner, name) for owner in (torch, Tensor) for name in _ARITHMETIC.split()),
     *(Tensor.__rsub__, Tensor.__pow__, Tensor.__eq__, Tensor.remainder, F.relu, F.silu, F.gelu),
 })  # fmt: skip
-#: So many frames tell the callers of a model apart.
+#: This many frames tell the callers of a model apart.
 CALLER_FRAMES = 3
 #: These fill a new tensor, given little but its size.
 FACTORIES = frozenset({torch.zeros, torch.ones, torch.empty, Tensor.repeat})
 
 
 def find_site(depth: int = 1) -> tuple[int, ...]:
-    """Return numbers for the place in the user's code that has made the present call, with so many of its frames."""
+    """Return numbers for the place in the user's code that has made the present call, with ``depth`` of its frames."""
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and get_owner(frame) in FRAMEWORKS:
         frame = frame.f_back

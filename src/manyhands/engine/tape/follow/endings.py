@@ -14,7 +14,7 @@ from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat.contexts import without_saved_tensors_hooks
 from manyhands.engine.tape.defer import recovery, surroundings
 from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
-from manyhands.engine.tape.defer.costs import BORDER_S, BYTE_S, OPERATOR_S
+from manyhands.engine.tape.defer.costs import BYTE_S, OPERATOR_S, TRANSITION_S
 from manyhands.engine.tape.defer.placeholders import can_be_replaced
 from manyhands.engine.tape.follow.boundaries import has_other_float
 from manyhands.engine.tape.follow.side_calls import learn_side_call
@@ -35,7 +35,7 @@ from manyhands.engine.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engine.tape.match.numbers import takes_tensors
 from manyhands.engine.tape.match.tape import MISS, Tape
 from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL
-from manyhands.engine.tape.policy.idle_calls import begins_in_vain
+from manyhands.engine.tape.policy.idle_calls import is_first_call_unused
 from manyhands.engine.tape.policy.loops import NEXT_LAYER, NEXT_ROUND, ParameterCall
 from manyhands.engine.tape.replay.gradients import HOOK_REASON, ParameterHooks
 from manyhands.engine.tape.replay.regions.replay import RegionReplay
@@ -95,7 +95,7 @@ def _note_idle_start(step: FollowedStep) -> bool:
     if start is None or start is not step.first or not step.store.idle_calls.add(step.site):
         return False
     # Other places may have the same first call.
-    start.failures = start.new_forms = start.misses = start.failed_logs = 0
+    start.failures = start.new_sequences = start.misses = start.failed_logs = 0
     return True
 
 
@@ -146,7 +146,7 @@ def _note_other_float(step: FollowedStep, func: Any) -> None:
         step.learn_cut(replay.tape.position, func, Reason(f"a number that {get_function_name(func)} takes changes"))
     else:
         return
-    step.store.start_anew(start)
+    step.store.reset_start(start)
 
 
 def _switch_tape(step: FollowedStep, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> bool:
@@ -162,7 +162,7 @@ def _switch_tape(step: FollowedStep, func: Any, args: Sequence[Any], kwargs: Map
         if obstacle := surroundings.find_obstacle(step.context):
             raise UnrecordableStep(obstacle)
         tape.check_memory()
-        step.saved_s -= 2 * BORDER_S + OPERATOR_S * tape.position
+        step.saved_s -= 2 * TRANSITION_S + OPERATOR_S * tape.position
         replay.tape.take_over(tape)
         start.replays.remove(replay)
         start.replays.insert(0, replay)
@@ -184,7 +184,7 @@ def _find_cut(step: FollowedStep, position: int, func: Any, args: Sequence[Any] 
         return reason
     if not (position and step.may_learn_cuts and handler):
         return None
-    if step.start.is_anywhere and ParameterCall.of(func, args).parameters:
+    if step.start.is_weightless and ParameterCall.of(func, args).parameters:
         return cuts.setdefault((position, func), NEXT_LAYER)
     if step.store.decisions.ends_rounds(func, args, handler.transcript, position):
         return cuts.setdefault((position, None), NEXT_ROUND)
@@ -212,11 +212,11 @@ def cut_region(step: FollowedStep, reason: Reason) -> None:
     step.cause = step.cause or reason
     step.is_after_cut, step.begins_again = step.may_learn_cuts, reason in (NEXT_ROUND, NEXT_LAYER)
     step.store.statistics.note_place(reason)
-    step.store.homes.are_zero = False  # a backward pass may come between two regions
+    step.store.grad_buffers.are_zero = False  # a backward pass may come between two regions
     if not step.has_regions:
         step.give_up(reason)
     elif step.start is not None:
-        step.start.leads_on = True
+        step.start.has_later_regions = True
         finish_region(step)
         step.is_in_loop = reason is NEXT_ROUND
 
@@ -285,8 +285,8 @@ def finish_step(step: FollowedStep, loss: Tensor) -> TapeReplay | None:
     if replay.recording.outcome is not None and replay.has_hooks():
         step.give_up(HOOK_REASON)
         return None
-    if replay.delivery.is_borrowed():
-        step.store.homes.copies = True
+    if replay.delivery.is_referenced():
+        step.store.grad_buffers.copies = True
         step.abandon(Reason("the loop keeps gradients", Cause.KEPT_RESULT), logs=True)
         step.store.clear()
         return finish_step(step, loss)
@@ -368,15 +368,17 @@ def _record(step: FollowedStep, ending: Any, args: Sequence[Tensor]) -> None:
     if log.reason:
         return _reject_log(step, log)
     has_code = store.codes.has(log.transcript, log.context)
-    reason = _check_log(step, log, args) or store.decisions.find_objection(start, log.transcript, has_code=has_code)
+    reason = _check_log(step, log, args) or store.decisions.find_reason_to_skip(
+        start, log.transcript, has_code=has_code
+    )
     if ending is END_OF_STEP and start is step.first and step.may_learn_cuts:
-        if begins_in_vain(log.transcript):
-            if start.new_forms > 1 and _note_idle_start(step):
+        if is_first_call_unused(log.transcript):
+            if start.new_sequences > 1 and _note_idle_start(step):
                 return step.abandon(NO_BACKWARD_REASON, counts=False)
         elif log.transcript.has_history:
             store.idle_calls.revoke()
     if step.may_learn_cuts and store.decisions.learn_loop(start, log.transcript):
-        store.start_anew(start)
+        store.reset_start(start)
         return step.abandon(NEXT_ROUND, counts=False)
     if reason:
         # Another call of the same module may have a larger batch, so a call that gains nothing backs off by itself.

@@ -28,11 +28,11 @@ from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import MAX_WAIT_S
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON
-from manyhands.engine.tape.defer.costs import BORDER_S, CALL_S
+from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S
 from manyhands.engine.tape.follow import accounting, concurrent_passes, data_parallel, endings, interception
+from manyhands.engine.tape.follow.bypass import Bypass
 from manyhands.engine.tape.follow.checkpoints import follow_checkpoint
 from manyhands.engine.tape.follow.inner_passes import run_inner_pass
-from manyhands.engine.tape.follow.rest import Rest
 from manyhands.engine.tape.follow.routing import cast_result
 from manyhands.engine.tape.follow.states import CLOSED, Scope
 from manyhands.engine.tape.follow.steady import STEP, STORE, Opening
@@ -102,15 +102,15 @@ class Follower:
 
     def __init__(
         self,
-        homes: GradientBuffers | None = None,
+        grad_buffers: GradientBuffers | None = None,
         *,
         run_pass: Callable[[NativePass], None] | None = None,
         policy: StepPolicy = REPEATABLE,
         on_reason: Callable[[Reason], object] = lambda _: None,
         list_owned: Callable[[], set[int]] | None = None,
     ) -> None:
-        self.homes = homes or GradientBuffers()
-        self.store = ProgramStore(self.homes, policy, list_owned=list_owned)
+        self.grad_buffers = grad_buffers or GradientBuffers()
+        self.store = ProgramStore(self.grad_buffers, policy, list_owned=list_owned)
         self.statistics = self.store.statistics
         self._run_pass = run_pass
         self._on_reason = on_reason
@@ -131,14 +131,14 @@ class Follower:
         #: The thread that is inside a call that is not followed.
         self.passing_thread = 0
         self._uninstall = weakref.finalize(self, interception.install().close)
-        self.rest = Rest(self.store)
+        self.bypass = Bypass(self.store)
         interception.open_followers.add(self)
 
     def close(self) -> None:
         """Let torch finish the current training step, and free all recorded programs."""
         self.settle()
         remove_finished_modes()
-        self.rest.close()
+        self.bypass.close()
         self._uninstall()
         interception.open_followers.discard(self)
         self.store.clear()
@@ -164,7 +164,7 @@ class Follower:
     def forget(self, module: int, parameters: Collection[int]) -> None:
         """Free all that refers to a module and to parameters, given their ids, which other objects may get next."""
         self._backoffs.pop(module, None)
-        self.rest.forget(module)
+        self.bypass.forget(module)
         self.store.jumps.pop(module, None)
         if parameters:
             self.store.forget(parameters)
@@ -186,7 +186,7 @@ class Follower:
         if self.is_in_step and (step := self.step) is not None and step.is_orphaned and step.scope is _STEP:
             self.settle()
         if self.store.policy.adapts:
-            self.rest.end()
+            self.bypass.end()
             self.store.note_new_model()
 
     @property
@@ -242,7 +242,7 @@ class Follower:
         step = self.step
         if step is None:
             if torch.is_grad_enabled() and not (
-                self._waiting or self.is_stopped or self.rest.is_active or is_in_backward()
+                self._waiting or self.is_stopped or self.bypass.is_active or is_in_backward()
             ):
                 self._begin_step(_STEP, surroundings.PLAIN, batch, site)
             elif function_mode_count() or dispatch_mode_count():
@@ -254,7 +254,7 @@ class Follower:
         elif step.reason:
             if function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
-            if step.is_hopeless:  # so the wrappers of its layers would only cost
+            if step.is_unprofitable:  # so the wrappers of its layers would only cost
                 replaying_threads.add(step.thread_id)
         elif is_profiling() and (obstacle := surroundings.find_obstacle()):
             self.leave_to_torch(obstacle)
@@ -342,7 +342,7 @@ class Follower:
                 del interception.followers[self.thread_id]
                 self._account = accounting.find_account(step)
                 if self._account is not NATIVE and step.scope is _STEP:
-                    self.rest.consider(step)
+                    self.bypass.consider(step)
                 accounting.close_step(step, reason, self._account, self._on_reason)
                 if function_mode_count() or dispatch_mode_count():
                     remove_finished_modes()
@@ -414,7 +414,7 @@ class Follower:
         step = self.step
         return (
             self.thread_id == threading.get_ident()
-            and not (self.is_stopped or self.rest.is_active)
+            and not (self.is_stopped or self.bypass.is_active)
             and (step is None or (step.state is CLOSED and step.scope is _STEP))
         )
 
@@ -469,7 +469,7 @@ class Follower:
             reason = step.cause or TOO_SMALL
             reason = TOO_SMALL if (reason, backoff.reason) == (RARE, TOO_SMALL) else reason  # so it was not logged
             # The policy has to see rare calls, to find that they are frequent. Single native calls may have gained.
-            if reason != RARE and step.saved_s <= 2 * BORDER_S + step.passed_calls * CALL_S:
+            if reason != RARE and step.saved_s <= 2 * TRANSITION_S + step.passed_calls * CALL_S:
                 backoff.fail(reason)
             statistics.torch_evaluations[reason] += is_evaluation
         return result
@@ -570,7 +570,7 @@ class Follower:
             w.fields(follower, Follower)._has_lasting_autocast,
             w.fields(follower, Follower)._open_block,
             w.fields(follower, Follower).passing_thread,
-            w.fields(w.fields(follower, Follower).rest).is_active,
+            w.fields(w.fields(follower, Follower).bypass).is_active,
         )
         is_free = w.all_of(
             w.none_of(*is_busy, w.contains(interception.followers, thread_id)),

@@ -14,7 +14,7 @@ from manyhands._internal.torch_compat.modes import is_only_function_mode, withou
 from manyhands.engine.tape.follow.boundaries import find_site
 from manyhands.engine.tape.follow.step import FollowedStep
 from manyhands.engine.tape.ir.calls import SlotRole, copy_results
-from manyhands.engine.tape.replay.gradients import ParameterHooks, run_pass
+from manyhands.engine.tape.replay.gradients import ParameterHooks, run_accumulating_pass
 
 
 def run_inner_pass(step: FollowedStep, loss: Tensor) -> bool:
@@ -30,7 +30,7 @@ def run_inner_pass(step: FollowedStep, loss: Tensor) -> bool:
     gradients: Sequence[Tensor | None] = torch.autograd.grad(loss, leaves, retain_graph=True, allow_unused=True)
     reached = [(x, gradient) for x, gradient in zip(leaves, gradients, strict=True) if gradient is not None]
     with without_function_modes():
-        run_pass(tuple(x for x, _ in reached), tuple(step.call(copy_results, *(x for _, x in reached))))
+        run_accumulating_pass(tuple(x for x, _ in reached), tuple(step.call(copy_results, *(x for _, x in reached))))
     return True
 
 

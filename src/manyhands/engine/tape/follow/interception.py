@@ -148,8 +148,8 @@ class _InterceptionState(threading.local):
 followers: dict[int, StepFollower] = {}
 #: Those that wait for any model or optimizer of the process, and have seen neither.
 ownerless: list[StepFollower] = []
-#: For each that takes a `Rest`, what counts a backward pass, and returns whether that was its own.
-resting: list[weakref.WeakMethod[Callable[[], bool]]] = []
+#: For each whose `Bypass` is active, what counts a backward pass, and returns whether that was its own.
+bypasses: list[weakref.WeakMethod[Callable[[], bool]]] = []
 #: All that have not been closed.
 open_followers: weakref.WeakSet[StepFollower] = weakref.WeakSet()
 state = _InterceptionState()
@@ -292,7 +292,7 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
         if torch.compiler.is_compiling():
             return original(self, *args, **kwargs)
         if (follower := followers.get(threading.get_ident())) is None:
-            if resting and sum(count_pass() for reference in resting[:] if (count_pass := reference())):
+            if bypasses and sum(count_pass() for reference in bypasses[:] if (count_pass := reference())):
                 return original(placeholders.resolve(self), *args, **kwargs)
             IdleCalls.unseen_passes += not is_in_backward()
             return _look_ahead(original(placeholders.resolve(self), *args, **kwargs), self, was_followed=False)

@@ -28,7 +28,7 @@ def takes_layer(module: nn.Module) -> bool:
 
 
 def _find_present(counts: Tensor) -> Tensor | None:
-    """Return a mask whose rows have so many true values; None unless those are positive, and never rise."""
+    """Return a mask whose rows have ``counts`` true values; None unless those are positive, and never rise."""
     if type(counts) is not Tensor or counts.dtype is not torch.int64 or counts.dim() != 1 or not counts.is_cpu:
         return None
     values = counts.tolist()

@@ -13,7 +13,7 @@ from manyhands._internal.torch_compat.tensors import SPARSE_PRODUCT, list_sparse
 
 INDEXING = frozenset({Tensor.__getitem__, Tensor.__setitem__})
 PRODUCTS = frozenset({torch.mm, torch.spmm, torch.matmul, Tensor.mm, Tensor.matmul, SPARSE_PRODUCT})
-#: A sparse product is a sum of rows as long as those have at most so many elements, and so stay in the cache.
+#: A sparse product is a sum of rows as long as those have at most this many elements, and so stay in the cache.
 MAX_GATHERED_ELEMENTS = 2**21
 #: What torch takes for each entry of a sparse matrix in a product, beyond what a program does.
 SPARSE_ENTRY_S = 1e-7

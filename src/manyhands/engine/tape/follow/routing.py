@@ -29,7 +29,7 @@ from manyhands._internal.torch_compat.storages import IDENTITY_ATTRIBUTES
 from manyhands._internal.torch_compat.tensors import list_sparse_entries
 from manyhands.engine.operators.bindings import kernels
 from manyhands.engine.operators.half_precision import is_widened
-from manyhands.engine.tape.defer.costs import BORDER_S
+from manyhands.engine.tape.defer.costs import TRANSITION_S
 from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, is_plain_input
 from manyhands.engine.tape.defer.placeholders import resolve
 from manyhands.engine.tape.follow import boundaries, interception, packed_sequences, rewrites, side_calls
@@ -174,7 +174,7 @@ def _select(step: FollowedStep, func: Any, types: Any, args: Sequence[Any], plac
     decisions = step.store.decisions
     if not decisions.rare_masks or boundaries.find_site() not in decisions.rare_masks:
         positions = step.__torch_function__(Tensor.nonzero, (), (parts[place],))
-        step.saved_s -= BORDER_S
+        step.saved_s -= TRANSITION_S
         if len(positions) >= MIN_SYMBOL:
             index = *parts[:place], *positions.unbind(1), *parts[place + 1 :]
             return step.__torch_function__(func, types, (args[0], index, *args[2:]))
@@ -273,7 +273,7 @@ def cast_result(step: FollowedStep, x: Tensor, kind: Any) -> Tensor | None:
         alias = x[...]  # the same operator, but seen by this mode
     if step.state is CLOSED:  # that call has ended the region
         return None
-    step.saved_s, step.has_casts = step.saved_s - 2 * BORDER_S, True
+    step.saved_s, step.has_casts = step.saved_s - 2 * TRANSITION_S, True
     return alias if kind is Tensor else step.casts.add(alias, kind)
 
 
@@ -289,7 +289,7 @@ def _handle_plain(step: FollowedStep, func: Any, args: Sequence[Any], kwargs: Ma
     if step.state is not LOGGING:
         return MISS
     is_first = (
-        step.log is not None and not step.log.transcript.calls and step.start is not None and step.start.is_anywhere
+        step.log is not None and not step.log.transcript.calls and step.start is not None and step.start.is_weightless
     )
     if is_first or step.has_part_in((*args, *kwargs.values())) or _joins_region(step, func, args):
         return run_logged(step, func, args, kwargs)
@@ -303,8 +303,8 @@ def _consider_start(step: FollowedStep, func: Any, arguments: Sequence[Any]) -> 
     has_grad = _is_grad_enabled()
     if (not has_grad and step.scope is not Scope.CALL) or _is_passive(func):
         return
-    is_anywhere = step.is_after_cut or _expands_batch(step, func, arguments)
-    is_usual = step.first is not None and not (step.product_weight or is_anywhere)
+    is_weightless = step.is_after_cut or _expands_batch(step, func, arguments)
+    is_usual = step.first is not None and not (step.product_weight or is_weightless)
     if is_usual and _WITHOUT_WEIGHTS.issuperset(map(type, arguments)):
         for x in arguments if has_grad else ():
             if type(x) is Tensor and x.requires_grad:
@@ -327,13 +327,13 @@ def _consider_start(step: FollowedStep, func: Any, arguments: Sequence[Any]) -> 
             return
         step.product_weight = 0
         key = tuple([id(x) if is_parameter_type(type(x)) else weight if x is product else x.dim() for x in tensors])
-        step.begin_region(func, key if weights else key + step.checkpoint_key, tensors, is_anywhere=False)
-    elif is_anywhere and not weights:
+        step.begin_region(func, key if weights else key + step.checkpoint_key, tensors, is_weightless=False)
+    elif is_weightless and not weights:
         has_work = is_recorded or step.scope is Scope.CALL or _expands_batch(step, func, arguments)
-        if has_work and _can_begin_anywhere(func, tensors):
+        if has_work and _can_begin_weightless(func, tensors):
             # One line of code may serve layers of several widths.
             widths = [x.shape[-1] if x.dim() > 1 else -x.dim() for x in tensors]
-            step.begin_region(func, (*boundaries.find_site(), *widths), tensors, is_anywhere=True)
+            step.begin_region(func, (*boundaries.find_site(), *widths), tensors, is_weightless=True)
     step.torch_calls += step.state is CLOSED and is_recorded
 
 
@@ -389,7 +389,7 @@ def _is_passive(func: Any) -> bool:
     return name in _PASSIVE or (getattr(func, "__name__", "") == "__get__" and name not in ("T", "mT"))
 
 
-def _can_begin_anywhere(func: Any, tensors: Sequence[Tensor]) -> bool:
+def _can_begin_weightless(func: Any, tensors: Sequence[Tensor]) -> bool:
     """Return whether a call computes new values from ordinary tensors of a type that has kernels."""
     if has_side_effect(func, {}) or get_function_name(func) in _READING or not all(map(is_plain_input, tensors)):
         return False

@@ -27,8 +27,9 @@ from manyhands.engine.tape.ir.memory import compute_checksum
 from manyhands.engine.tape.match.log import DESCRIPTIONS
 from manyhands.engine.tape.match.subclasses import PLAIN_TYPES, substitute
 from manyhands.engine.tape.match.tape import MISS
-from manyhands.engine.tape.policy.decisions import MAX_REMEMBERED
 
+#: This bounds the memory of the known calls of one function.
+MAX_SIDE_CALLS = 4096
 #: These return nothing, write to their first argument alone, and record no history.
 _GATHERS = frozenset({"all_gather", "all_gather_into_tensor", "all_gather_single"})
 #: These can tell a copy from its original.
@@ -94,7 +95,7 @@ def learn_side_call(step: FollowedStep, func: Any, args: Sequence[Any], kwargs: 
         if not own or _depends_on(result, own):
             return False
     known, key = step.store.side_calls.setdefault(func, set()), _describe_call(func, args, kwargs)
-    if is_new := key not in known and len(known) < MAX_REMEMBERED:
+    if is_new := key not in known and len(known) < MAX_SIDE_CALLS:
         known.add(key)
     return is_new
 

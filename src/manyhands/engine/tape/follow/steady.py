@@ -20,7 +20,7 @@ from manyhands.engine.tape.policy import decisions
 from manyhands.engine.tape.policy.starts import StepStartRecord
 from manyhands.engine.tape.replay.steps import ProgramReplay
 
-#: So many programs with the same first function get a table, each after so many uses.
+#: Up to `MAX_OPENERS` programs with the same first function get a table, each after `MIN_USES`.
 MAX_OPENERS, MIN_USES = 16, 2
 #: The rows of an `Opening` read these.
 STEP, STORE = w.local("step"), w.local("store")
@@ -61,8 +61,8 @@ def add_opening(step: FollowedStep, start: StepStartRecord, replay: ProgramRepla
         w.choose(later.first, has_weights, may_be_first),
     )
     is_found, count = store.plan_find(STORE, start, replay)
-    has_lost = w.call(operator.gt, w.fields(start).loss_s, decisions.MAX_LOSS_S)
-    is_due = w.all_of(w.none_of(w.fields(start).skips, has_lost), is_found)
+    is_too_slow = w.call(operator.gt, w.fields(start).slowdown_s, decisions.MAX_SLOWDOWN_S)
+    is_due = w.all_of(w.none_of(w.fields(start).skips, is_too_slow), is_found)
     opening = store.steady[replay] = Opening(fits_step, is_due, w.do(count, w.call(later.begin_replay, start, replay)))
     guards = w.let(STEP, w.argument(0)), w.let(STORE, later.store), fits_step, is_due
     row = w.when(w.all_of(w.call(are_subclasses_enabled), *replay.tape.plan_first(), *guards), opening.begin, True)

@@ -197,7 +197,7 @@ class FollowedStep(interception.StepMode):
         return is_allowed and not read_autocast() and self.has_result(data)
 
     @property
-    def is_hopeless(self) -> bool:
+    def is_unprofitable(self) -> bool:
         """Whether torch computes it, and its layers are too small for native kernels of their own."""
         return self.reason in (TOO_DIVIDED, TOO_SMALL) or bool(self.reason and self.first and self.first.is_light)
 
@@ -264,23 +264,23 @@ class FollowedStep(interception.StepMode):
         tape = replay.tape if replay else handler if isinstance(handler, Tape) else None
         self.state, self.start, self.log, self.replay, self.tape = state, start, log, replay, tape
 
-    def begin_region(self, func: Any, key: tuple[int, ...], tensors: Sequence[Tensor], *, is_anywhere: bool) -> None:
+    def begin_region(self, func: Any, key: tuple[int, ...], tensors: Sequence[Tensor], *, is_weightless: bool) -> None:
         """Replay or log from this call on ``tensors`` on, unless that is not worth it."""
         store, has_grad = self.store, torch.is_grad_enabled()
         start = store.find_start(
             (func, key, has_grad, self.scope, self.context.is_inference, self.is_in_loop), key, is_training=has_grad
         )
         self.move(OPENING, start)
-        self.is_after_cut, start.is_anywhere = False, is_anywhere and self.first is not None
+        self.is_after_cut, start.is_weightless = False, is_weightless and self.first is not None
         start.is_in_loop = self.is_in_loop
         if self.first is None:
             self._note_first(start)
         if self.scope is _CALL or self.may_learn_cuts:
             start.size = sum(map(Tensor.numel, tensors))
-        if start is self.first and store.decisions.has_lost(start):
+        if start is self.first and store.decisions.is_too_slow(start):
             self.move(CLOSED)
             self.give_up(TOO_DIVIDED)
-        elif start.small_sizes and (reason := store.decisions.recall_small(start)):
+        elif start.small_sizes and (reason := store.decisions.find_too_small_reason(start)):
             self.move(CLOSED)
             self.passed, self.cause = start.parameters, self.cause or reason
             self.passed_calls += 1
@@ -290,7 +290,7 @@ class FollowedStep(interception.StepMode):
             self.move(CLOSED)
             self.cause, self.is_after_cut = self.cause or reason, self.may_learn_cuts
         elif store.decisions.is_worth_logging(start):
-            store.make_way(start)
+            store.release_arena_for(start)
             self.move(LOGGING, start, self._open_log(start, self.context))
             self.was_followed = True
         else:
@@ -325,7 +325,7 @@ class FollowedStep(interception.StepMode):
             self.reason = reason
             self.store.statistics.note_place(reason)
             if self.start is not None and self.store.policy.may_resume:
-                self.start.gives_up = True
+                self.start.has_fallen_back = True
             self.abandon(reason)
             if reason == NO_BACKWARD_REASON and self.scope is _STEP:
                 self.idle_since_s = self.store.statistics.read_clock()
@@ -376,12 +376,14 @@ class FollowedStep(interception.StepMode):
         """Abandon the open region before its end, and watch for the next one if there may be any."""
         start = self.start
         assert start is not None
-        self.store.make_way(start)
+        self.store.release_arena_for(start)
         self.passed_calls += 1
         self.abandon(reason, logs=logs)
         if self.state is CLOSED:
             self.passed = start.parameters
-            goes_on = (start.leads_on or start.is_anywhere or self.native_calls) and not start.gives_up
+            goes_on = (
+                start.has_later_regions or start.is_weightless or self.native_calls
+            ) and not start.has_fallen_back
             self.reason = self.reason or (None if goes_on else reason)
 
     def fail(self, func: Any, error: Exception) -> None:
@@ -405,7 +407,7 @@ class FollowedStep(interception.StepMode):
         if isinstance(func, PureFunction):  # a loop may call it in many places
             func.is_declined = True
         self.start.cuts[position, func] = reason
-        self.start.leads_on = True
+        self.start.has_later_regions = True
         return True
 
 

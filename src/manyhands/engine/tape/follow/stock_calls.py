@@ -34,7 +34,7 @@ from manyhands.engine.tape.replay.check import distrust, is_distrusted
 
 #: Larger modules spend their time in kernels.
 MAX_PARAMETERS_B = 2**22
-#: Torch takes about as long for so many calls as a recording does. Each recording doubles the wait for the next.
+#: Torch takes about as long for this many calls as a recording does. Each recording doubles the wait for the next.
 FIRST_RECORDING = 128
 MAX_EVALUATIONS, MAX_FORMS = 4, 256
 _is_grad_enabled = torch.is_grad_enabled
@@ -55,7 +55,7 @@ class _StockCalls:
         self._module: Any = weakref.ref(module)
         self._evaluations: list[StockEvaluation] = []
         self._misses: collections.Counter[Hashable] = collections.Counter()
-        self._patience = FIRST_RECORDING
+        self._min_hits = FIRST_RECORDING
         self._jumps = is_enabled("stock_jumps")
         # A resumed run would record an evaluation at another call, and so round differently.
         self._is_distrusted = follower.store.policy.may_resume or not is_enabled("stock_evaluations")
@@ -116,10 +116,10 @@ class _StockCalls:
         self._misses[form := (x.shape, module.training)] += 1
         if len(self._misses) > MAX_FORMS:
             self._misses.clear()
-        if self._misses[form] < self._patience or threading.get_ident() in interception.followers:
+        if self._misses[form] < self._min_hits or threading.get_ident() in interception.followers:
             return
         del self._misses[form]
-        self._patience *= 2
+        self._min_hits *= 2
         if any(map(is_distrusted, module.parameters())):
             return
         context = surroundings.Surroundings(torch.is_inference_mode_enabled())

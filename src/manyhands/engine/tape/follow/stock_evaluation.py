@@ -28,7 +28,7 @@ from manyhands.engine.tape.ir.instructions import TorchCall
 from manyhands.engine.tape.replay.regions.replay import RegionReplay
 from manyhands.engine.tape.replay.step_policy import ANY_SIZE
 
-#: Beyond so many bytes of activations, a region costs little beside its kernels, and shares its memory with others.
+#: Beyond this many bytes of activations, a region costs little beside its kernels, and shares its memory with others.
 MAX_ARENA_B = 2**20
 _MODULE, _X = w.argument(0), w.argument(1)
 

@@ -25,7 +25,7 @@ from manyhands.engine.tape.ir.reasons import match_step_errors
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.policy.loops import NEXT_LAYER
 
-#: A place whose jumps keep failing is planned ever more seldom, but after so many calls at the latest.
+#: A place whose jumps keep failing is planned ever more seldom, but after this many calls at the latest.
 MAX_CALLS_BETWEEN_PLANS = 256
 #: Of each module. It needs guards for each of its states, such as those of ``train()`` and ``eval()``.
 MAX_PLACES, MAX_GUARDS = 1024, 4
@@ -61,7 +61,7 @@ def call_in_step(follower: Follower, module: nn.Module, x: Tensor) -> Any:
     with follower.lock:
         step, jumps = follower.step, follower.store.jumps.get(id(module))
         is_own = follower.thread_id == get_ident()
-        if is_own and step is not None and step.start is not None and step.start.is_anywhere:
+        if is_own and step is not None and step.start is not None and step.start.is_weightless:
             follower.cut(NEXT_LAYER)
         place = None if not is_own else _BEFORE_STEP if step is None else _find_place(step)
         for jump in jumps.tables[place].values() if jumps and place in jumps.tables else ():

@@ -24,7 +24,7 @@ CUSTOM_FUNCTION = Reason("the step uses a custom autograd.Function", Cause.CUSTO
 ALIASING_FUNCTION = Reason("a custom autograd.Function returns an argument instead of its clone")
 SEES_MISSING = Reason("a custom autograd.Function asks which results have gradients", Cause.CUSTOM_FUNCTION)
 CHANGED_VARIABLE = Reason("a variable of a custom autograd.Function changes before the backward pass")
-#: Each value of a variable needs programs of its own, so a function is left to torch after so many.
+#: Each value of a variable needs programs of its own, so a function is left to torch after this many.
 MAX_VERSIONS = 8
 #: A pure function keeps its class alive, so all are forgotten at this number.
 MAX_FUNCTIONS = 256

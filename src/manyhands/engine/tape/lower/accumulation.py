@@ -73,16 +73,18 @@ class _SumRewriter(Rewriter):
 
     def finish(self) -> list[Instruction]:
         """Return the code, with each partial sum in the buffer of the last."""
-        homes = self._successors
-        for buffer, successor in reversed(list(homes.items())):
-            homes[buffer] = homes.get(successor, successor)
+        replacements = self._successors
+        for buffer, successor in reversed(list(replacements.items())):
+            replacements[buffer] = replacements.get(successor, successor)
 
         def move(views: Sequence[Any]) -> list[Any]:
-            return [replace(x, buffer=homes.get(x.buffer, x.buffer)) if isinstance(x, View) else x for x in views]
+            return [
+                replace(x, buffer=replacements.get(x.buffer, x.buffer)) if isinstance(x, View) else x for x in views
+            ]
 
-        for position in {self.last_writes[buffer] for buffer in homes}:
+        for position in {self.last_writes[buffer] for buffer in replacements}:
             call: Any = self.code[position]
-            reads, writes = ({homes.get(x, x) for x in buffers} for buffers in (call.reads, call.writes))
+            reads, writes = ({replacements.get(x, x) for x in buffers} for buffers in (call.reads, call.writes))
             self.code[position] = replace(
                 call, reads=reads, writes=writes, args=move(call.args), results=move(call.results)
             )

@@ -35,7 +35,7 @@ NEARLY_ZERO = 1e-30
 def fuse_attention(
     code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int = 1
 ) -> Sequence[Instruction]:
-    """Return recorded instructions in which attention is fused, where that pays on so many threads."""
+    """Return recorded instructions in which attention is fused, where that pays on this number of threads."""
     softmaxes = [x for x in code if isinstance(x, TorchCall) and get_name(x.operator) in ("softmax", "safe_softmax")]
     if not softmaxes:
         return code

@@ -16,7 +16,7 @@ from manyhands.engine.tape.ir.sizes import get_hint, maximum
 from manyhands.engine.tape.lower.exactness import Exactness
 from manyhands.engine.tape.lower.origins import ValueOrigins
 
-#: A kernel gets two threads for each 4 µs of work: so many elements moved, or so many operations of a product.
+#: A kernel gets two threads for each 4 µs of work: these numbers of elements moved, or of operations of a product.
 MIN_PARALLEL_ELEMENTS = 16_384
 MIN_PARALLEL_FLOPS = 600_000
 

@@ -76,18 +76,22 @@ def _map_call(call: TorchCall, convert: Callable[[Any], Any]) -> TorchCall:
 def _share_casts(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
     """Cast a tensor only once, as autocast's cache does for the weights of a time loop."""
     fixed = set(kept).union(*(x.reads & x.writes if isinstance(x, TorchCall) else x.reads for x in code))
-    rewriter, positions, homes = Rewriter(code, kept), dict[Hashable, int](), dict[ProgramBuffer, ProgramBuffer]()
+    rewriter, positions, replacements = (
+        Rewriter(code, kept),
+        dict[Hashable, int](),
+        dict[ProgramBuffer, ProgramBuffer](),
+    )
 
     def move(x: Any) -> Any:
-        return replace(x, buffer=homes[x.buffer]) if isinstance(x, View) and x.buffer in homes else x
+        return replace(x, buffer=replacements[x.buffer]) if isinstance(x, View) and x.buffer in replacements else x
 
     for x in code:
         if isinstance(x, TorchCall):
-            x = x if homes.keys().isdisjoint(x.reads) else _map_call(x, move)
+            x = x if replacements.keys().isdisjoint(x.reads) else _map_call(x, move)
             if operator_name(x.operator) == TO_COPY and x.results[0].dtype in HALF_DTYPES and not x.writes & fixed:
                 key = describe_argument([x.args, x.results[0].stride]), x.results[0].dtype
                 if earlier := rewriter.find_intact(positions.get(key, -1)):
-                    homes[x.results[0].buffer] = earlier.results[0].buffer
+                    replacements[x.results[0].buffer] = earlier.results[0].buffer
                     continue
                 positions[key] = len(rewriter.code)
         rewriter.append(x)

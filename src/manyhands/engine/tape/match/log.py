@@ -102,7 +102,7 @@ FACTORIES = deferrable.ALLOCATIONS | {"new"}
 UNSEEN_ACCESSES = frozenset(
     {"as_strided", "as_strided_", "tensor", "as_tensor", "asarray", "new_tensor", "quantile", "nanquantile"}
 )
-#: The use of a view checks its whole storage, unless that is so many times as large. Backward checks all.
+#: The use of a view checks its whole storage, unless that is this many times as large. Backward checks all.
 MAX_CHECKED_RATIO = 8
 MAX_CHECKSUMMED_B = 2**20
 _CHANGE_REASONS = {

@@ -26,7 +26,7 @@ from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.executable import Executable
 from manyhands.engine.tape.defer import recovery, surroundings
-from manyhands.engine.tape.defer.costs import BORDER_S, CALL_S
+from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S
 from manyhands.engine.tape.defer.exports import CHANGED_RESULT, ExportedResults
 from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, StepInputs
 from manyhands.engine.tape.defer.placeholders import Computation, PlaceholderPool, fill, make_placeholder
@@ -209,7 +209,7 @@ class Tape:
 
     def estimate_binding_s(self) -> float:
         """Return what it takes to give a step its sizes."""
-        return len(self._stages) * BORDER_S + len(self._resized) * CALL_S
+        return len(self._stages) * TRANSITION_S + len(self._resized) * CALL_S
 
     def collect_given(self) -> dict[int, Any]:
         """Return this step's constants, numbers and parameters by slot, and the first values of its inputs."""
@@ -251,8 +251,8 @@ class Tape:
         number = next((n for n in iter_slots(calls[0].arguments) if self.values[n] is x), None)
         if number is None or not all(self._can_jump(at, number, calls[0].first_slot) for at in positions):
             return None
-        doubts = [w.call(surroundings.load_change_check(), w.fields(self).context)] if first else []
-        guards = [*plan_settings(calls), w.none_of(*doubts, *[w.call(is_in_transform)] * any(x.draws for x in calls))]
+        changes = [w.call(surroundings.load_change_check(), w.fields(self).context)] if first else []
+        guards = [*plan_settings(calls), w.none_of(*changes, *[w.call(is_in_transform)] * any(x.draws for x in calls))]
         rows: list[WalkerRow] = []
         if number < calls[0].first_slot:
             guards += (
@@ -342,11 +342,11 @@ class Tape:
             functions = dict.fromkeys(x.func for x in self.transcript.calls if isinstance(x.func, PureFunction))
             yield from (w.call(function.require_current) for function in functions if function.reads_late)
         elif call.effect is not CallEffect.DESCRIBES:
-            doubts = [w.call(surroundings.load_change_check(), _CONTEXT), *[w.call(is_in_transform)] * call.draws]
+            changes = [w.call(surroundings.load_change_check(), _CONTEXT), *[w.call(is_in_transform)] * call.draws]
             is_unchanged = w.same_blocks(w.item(self.weights.tables, position))
             if reuse := self._reuses[position]:
                 is_unchanged = w.all_of(not reuse.exports, is_unchanged, self.inputs.plan_unchanged(reuse.inputs))
-            yield w.when(w.any_of(*doubts, w.not_(is_unchanged)), _CHECK_CALL)
+            yield w.when(w.any_of(*changes, w.not_(is_unchanged)), _CHECK_CALL)
 
     def _check_call(self) -> None:
         is_free = self.transcript.calls[self.position].ignores_inference

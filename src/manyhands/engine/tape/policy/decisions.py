@@ -18,11 +18,7 @@ from typing import Any
 
 from manyhands._internal.recording_mode import RecordingMode, read_recording_mode
 from manyhands.engine.tape.defer.bounds import MAX_CALLS
-from manyhands.engine.tape.defer.costs import (
-    BORDER_S,
-    CALL_S,
-    StepCost,
-)
+from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S, StepCost
 from manyhands.engine.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 from manyhands.engine.tape.match.thresholds import THRESHOLD_LOOP
@@ -42,25 +38,33 @@ MAX_CHEAP_S, MAX_UNUSED = 0.1, 2
 #: The steps that begin with the same call get at most this many recordings at a first hit.
 MAX_EARLY_RECORDINGS = 4
 #: In a run that may resume, this many programs with constant sizes come before one with symbolic sizes.
-MAX_CONSTANT_FORMS = 4
+MAX_CONSTANT_PROGRAMS = 4
+#: Such a run records at the first hit until it has made this many recordings.
+MAX_RESUMABLE_RECORDINGS = 256
+#: Calls without a log get one at this hit count, whatever the budget.
+FIRST_LOG_HITS = 8
+#: Steps whose calls are new count as rare in this many logs, and as varying afterwards.
+MAX_RARE_LOGS = 2
+#: Calls without a program back off only beyond this hit count.
+MAX_HITS_WITHOUT_BACKOFF = 2
 #: Misses are frequent if at most this many hits lie between them.
 MAX_MISS_INTERVAL = 4
 #: After this many logs without a program, the interval between logs doubles with each.
 MAX_FAILED_LOGS = 8
 #: Steps are searched for a loop once this many of their logs have differed.
-MIN_LOOP_FORMS = 4
+MIN_LOOP_SEQUENCES = 4
 #: A step that waits for its recording counts as at least this share of a failure.
 MIN_WAITING_WEIGHT = 1 / 8
 #: A mask ends a region if it selects too few values for a symbol in this share of the steps.
 RARE_MASK_SHARE = 1 / 8
 #: From this time on, a step is recorded for any batch size at once. A shorter one is cheap to record again.
 MIN_LONG_STEP_S = 0.02
-#: Divided steps go back to torch once following them has lost this much time.
-MAX_LOSS_S = 0.25
+#: Divided steps go back to torch once following them has added this much time.
+MAX_SLOWDOWN_S = 0.25
 #: What has not gained gets another try whenever its hit count has grown by this factor.
 RETRY_FACTOR = 8
-#: These bound memory: the programs of a follower, and its tables of first calls and of forms.
-MAX_PROGRAMS, MAX_REMEMBERED = 256, 4096
+#: This bounds the memory of the table of call sequences.
+MAX_SEQUENCES = 4096
 VARYING_CALLS = Reason("the calls differ from step to step", Cause.VARYING_CALLS)
 TOO_DIVIDED = Reason("the native parts of the step are too small to gain", Cause.TOO_SMALL)
 NEVER = Reason("MANYHANDS_RECORD is never")
@@ -75,7 +79,7 @@ class RecordingPolicy:
         self._policy = policy
         self.mode = read_recording_mode()
         #: What programs have saved less all that was spent, and what has been added to `BUDGET_S`.
-        self.gain_s = self._earned_budget_s = self._extra_budget_s = self._step_budget_s = 0.0
+        self.gain_s = self._accrued_budget_s = self._extra_budget_s = self._step_budget_s = 0.0
         self._budgeted_step = 0
         #: By the hash of a transcript's keys.
         self.variations: dict[int, Variation] = {}
@@ -99,34 +103,34 @@ class RecordingPolicy:
         start.last_misses = last, start.hits
         if start.skips or start.misses <= 0 or self.mode is RecordingMode.NEVER:
             return False
-        if start.is_anywhere and start.hits == 1:  # what has divided this step may not come again
+        if start.is_weightless and start.hits == 1:  # what has divided this step may not come again
             return False
         if self._needs_no_repeat(start) or self.takes_all:
             return True
-        if not start.logs and start.hits >= RETRY_FACTOR:  # calls of unknown cost add nothing to the budget
+        if not start.logs and start.hits >= FIRST_LOG_HITS:  # calls of unknown cost add nothing to the budget
             return True
         is_frequent = start.hits - last <= MAX_MISS_INTERVAL and start.hits - before_last <= 2 * MAX_MISS_INTERVAL
         is_usual = start.is_training and (is_frequent or not start.replays)
         return (is_usual or start.cost.pays_within(start.misses)) and self._has_budget()
 
-    def find_objection(self, start: StepStartRecord, transcript: Transcript, *, has_code: bool) -> Reason | None:
+    def find_reason_to_skip(self, start: StepStartRecord, transcript: Transcript, *, has_code: bool) -> Reason | None:
         """Count a complete log; return why it should get no program now, or None."""
         self.count_log(start, transcript)
-        if (start.is_anywhere or transcript.calls[-1].func is not END_OF_STEP) and not self.pays_as_region(start, 0):
-            start.failures += MAX_FAILURES * start.is_anywhere  # a step has many such regions, and each log costs
+        if (start.is_weightless or transcript.calls[-1].func is not END_OF_STEP) and not self.pays_as_region(start, 0):
+            start.failures += MAX_FAILURES * start.is_weightless  # a step has many such regions, and each log costs
             return TOO_SMALL
-        if len(self.variations) > MAX_REMEMBERED:
+        if len(self.variations) > MAX_SEQUENCES:
             self.variations.clear()
-        start.forms.add(form := hash(tuple(transcript.keys)))
-        variation = self.variations.setdefault(form, Variation())
+        start.sequences.add(sequence := hash(tuple(transcript.keys)))
+        variation = self.variations.setdefault(sequence, Variation())
         variation.add(transcript)
-        start.new_forms = start.new_forms + 1 if variation.hits == 1 else 0
+        start.new_sequences = start.new_sequences + 1 if variation.hits == 1 else 0
         if self._needs_no_repeat(start, has_code=has_code):
             return None
         if variation.hits == 1:
-            return RARE if start.logs <= MAX_UNUSED or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
+            return RARE if start.logs <= MAX_RARE_LOGS or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
         # Among the many lengths of a loop, such as an agent's episodes, one repeats by chance.
-        if not (start.is_light and len(start.forms) >= MIN_LOOP_FORMS and find_loop(transcript)):
+        if not (start.is_light and len(start.sequences) >= MIN_LOOP_SEQUENCES and find_loop(transcript)):
             self._extra_budget_s = max(
                 self._extra_budget_s, BUDGETED_RECORDINGS * (start.cost.record_s + start.cost.log_s)
             )
@@ -137,13 +141,13 @@ class RecordingPolicy:
     def _needs_no_repeat(self, start: StepStartRecord, *, has_code: bool = False) -> bool:
         """Return whether a new kind of step gets a program at its first hit."""
         if self._policy.may_resume:
-            return start.recordings <= MAX_CONSTANT_FORMS and self.statistics.recordings < MAX_PROGRAMS
+            return start.recordings <= MAX_CONSTANT_PROGRAMS and self.statistics.recordings < MAX_RESUMABLE_RECORDINGS
         if start.recordings >= MAX_EARLY_RECORDINGS or sum(replay.uses <= 1 for replay in start.replays) >= MAX_UNUSED:
             return False
         return has_code or self.takes_all or (start.cost.record_s <= MAX_CHEAP_S and self._has_budget())
 
     def _has_budget(self) -> bool:
-        return self.gain_s + BUDGET_S + self._earned_budget_s + self._extra_budget_s > 0 or self.takes_all
+        return self.gain_s + BUDGET_S + self._accrued_budget_s + self._extra_budget_s > 0 or self.takes_all
 
     def count_log(self, start: StepStartRecord, transcript: Transcript, *, is_typical: bool = False) -> None:
         """Pay for a log, complete or not. A part that ``is_typical``, such as a loop's round, stands for its step."""
@@ -157,7 +161,7 @@ class RecordingPolicy:
         start.parameters = frozenset(id(slot.value) for slot in transcript.slots if slot.role is SlotRole.PARAMETER)
         start.used |= start.parameters
         is_whole = len(calls) >= MAX_CALLS or any(call.func is END_OF_STEP for call in calls[-1:])
-        is_light = all(time_s < BORDER_S for call in calls for time_s, _ in call.estimates)
+        is_light = all(time_s < TRANSITION_S for call in calls for time_s, _ in call.estimates)
         start.is_light = (is_whole or is_typical) and is_light and self._policy.adapts
         self.gain_s -= start.cost.log_s
         # The first step often differs from the second.
@@ -181,18 +185,19 @@ class RecordingPolicy:
         """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening. An
         attempt to replay it has cost ``waste`` times what a replay gains.
         """
-        self._earned_budget_s += BUDGET_SHARE * start.cost.eager_s
+        self._accrued_budget_s += BUDGET_SHARE * start.cost.eager_s
+        may_back_off = start.skips or start.replays or (start.hits > MAX_HITS_WITHOUT_BACKOFF and reason != RARE)
         if reason == THRESHOLD_LOOP and not start.replays:  # a solver stays one, and its logs are long
             start.fail(reason, MAX_FAILURES + 1)
-        elif reason is not None and (start.skips or start.replays or (start.hits > 2 and reason != RARE)):
+        elif reason is not None and may_back_off:
             of_waiting = max(min(waste, 1) * self._policy.adapts, MIN_WAITING_WEIGHT)
             start.fail(reason, of_waiting if reason == RARE else 1)
 
-    def end_rest(self, first: StepStartRecord, unseen_steps: int) -> None:
+    def end_bypass(self, first: StepStartRecord, unseen_steps: int) -> None:
         """Try steps again, after torch has computed ``unseen_steps`` without the follower."""
-        self._earned_budget_s += unseen_steps * BUDGET_SHARE * first.cost.eager_s
+        self._accrued_budget_s += unseen_steps * BUDGET_SHARE * first.cost.eager_s
         if unseen_steps:
-            first.loss_s, first.skips, first.misses = 0.0, 0, 0
+            first.slowdown_s, first.skips, first.misses = 0.0, 0, 0
 
     # -- rule 3 ----------------------------------------------------------------------------------------------------
 
@@ -200,10 +205,10 @@ class RecordingPolicy:
         """Return whether the last log should become a region with this number of autograd nodes."""
         cost = start.cost
         # It may let the rest of its step be followed, and that is judged as a whole.
-        is_trial = self._policy.may_resume or (start.is_training and not start.is_anywhere)
-        return self.takes_all or cost.estimate_region_gain_s(nodes) > 0 or (is_trial and cost.gain_s > BORDER_S)
+        is_trial = self._policy.may_resume or (start.is_training and not start.is_weightless)
+        return self.takes_all or cost.estimate_region_gain_s(nodes) > 0 or (is_trial and cost.gain_s > TRANSITION_S)
 
-    def recall_small(self, start: StepStartRecord) -> Reason | None:
+    def find_too_small_reason(self, start: StepStartRecord) -> Reason | None:
         """Return the reason of a region that has been too small at its present size, unless it gets another try."""
         reason = start.small_sizes.get(start.size) if start.size else None
         if self._policy.may_resume:
@@ -215,29 +220,29 @@ class RecordingPolicy:
     def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int) -> None:
         """Note what the regions of a step have saved, and how many calls were intercepted only to be passed on."""
         if not (self._policy.may_resume or self.takes_all):
-            first.loss_s = max(first.loss_s + passed_calls * CALL_S - saved_s, 0.0)
+            first.slowdown_s = max(first.slowdown_s + passed_calls * CALL_S - saved_s, 0.0)
 
-    def has_lost(self, first: StepStartRecord) -> bool:
-        """Return whether the steps that begin with this region are left alone."""
-        if first.loss_s > MAX_LOSS_S and first.hits in _RETRIES:
-            first.loss_s = 0.0
-        return first.loss_s > MAX_LOSS_S
+    def is_too_slow(self, first: StepStartRecord) -> bool:
+        """Return whether following has slowed the steps that begin with this region enough to leave them to torch."""
+        if first.slowdown_s > MAX_SLOWDOWN_S and first.hits in _RETRIES:
+            first.slowdown_s = 0.0
+        return first.slowdown_s > MAX_SLOWDOWN_S
 
     # -- where steps are divided -----------------------------------------------------------------------------------
 
     def learn_loop(self, start: StepStartRecord, transcript: Transcript) -> bool:
         """Let a region have a few rounds of a loop, if steps keep differing and that pays; return whether it does."""
-        if start.new_forms < MIN_LOOP_FORMS or (loop := find_loop(transcript)) is None:
+        if start.new_sequences < MIN_LOOP_SEQUENCES or (loop := find_loop(transcript)) is None:
             return False
         known = self.loop_heads.get(loop.head.func, {}).get(loop.head, 0)
-        if known == 1 or start.new_forms < MIN_LOOP_FORMS + known:  # the loop may end in any round of a region
+        if known == 1 or start.new_sequences < MIN_LOOP_SEQUENCES + known:  # the loop may end in any round of a region
             return False
         cost = start.cost.scale(1 / loop.rounds)
         rounds = choose_rounds(cost) if loop.is_uniform and not known else 1
         if cost.scale(rounds).estimate_region_gain_s(2) <= 0 and not self.takes_all:  # its state, and what it adds up
             return False
         self.loop_heads.setdefault(loop.head.func, {})[loop.head] = rounds
-        start.leads_on = True
+        start.has_later_regions = True
         return True
 
     def ends_rounds(self, func: Any, args: Sequence[Any], transcript: Transcript, position: int) -> bool:

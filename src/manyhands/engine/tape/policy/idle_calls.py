@@ -9,6 +9,7 @@ from collections.abc import Hashable
 
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript, iter_slots
 
+#: This bounds the memory of each table by place in the user's code.
 MAX_SITES = 256
 
 
@@ -44,7 +45,7 @@ class IdleCalls:
         self.sites, self._passes_at_call = set(), None
 
 
-def begins_in_vain(transcript: Transcript) -> bool:
+def is_first_call_unused(transcript: Transcript) -> bool:
     """Return whether nothing flows from the first call of a whole step into its loss."""
     slots = transcript.slots
     reached: set[int] = set()  # base slots

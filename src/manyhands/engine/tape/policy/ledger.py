@@ -25,11 +25,11 @@ RECORDING = Reason("a step is being recorded", Cause.RECORDING)
 #: The same for the calls of a replayed step that are no part of its program.
 BESIDE_PROGRAM = Reason("calls use neither a parameter nor a result of the step")
 MAX_PLACES = 256
-#: A step may take so much longer than the process has computed or waited for a core. Any more is a pause, as between a
-#: notebook's cells.
+#: A step may take this much longer than the process has computed or waited for a core. Any more is a pause, as between
+#: a notebook's cells.
 MAX_IDLE_S = 0.05
-#: Between two steps, so much idle time is still a wait for data.
-MAX_WAIT_S = 3.0
+#: Between two steps, this much idle time is still a wait for data.
+MAX_DATA_WAIT_S = 3.0
 #: Each is called when a step is logged or checked, which takes several times as long as a replay.
 slow_step_listeners: list[Callable[[], None]] = []
 
@@ -108,7 +108,7 @@ class ReplayStatistics:
             (then_s, earlier_s), self._sample_s = self._sample_s, (now_s, process_time() + read_queued_s())
             if not self.first_s:
                 self.first_s = now_s - time_s
-            elif (idle_s := now_s - then_s - (self._sample_s[1] - earlier_s)) > MAX_WAIT_S:
+            elif (idle_s := now_s - then_s - (self._sample_s[1] - earlier_s)) > MAX_DATA_WAIT_S:
                 self.first_s += idle_s
             time_s = min(time_s, max(self._sample_s[1] - earlier_s, 0.0) + MAX_IDLE_S)
         self.charged_s += time_s

@@ -16,8 +16,8 @@ from manyhands.engine.tape.ir.reasons import Reason
 #: A region ends for these reasons before a call that begins the next.
 NEXT_ROUND = Reason("a loop of the step varies in length")
 NEXT_LAYER = Reason("a layer follows code without parameters")
-#: A region has up to so many rounds, or as few as gain so many times what its borders take.
-MAX_ROUNDS = 4
+#: A region has up to `MAX_ROUNDS`, or the fewest that gain `MIN_GAIN_RATIO` times what its transitions take.
+MAX_ROUNDS, MIN_GAIN_RATIO = 4, 4
 
 
 class ParameterCall(NamedTuple):
@@ -51,8 +51,8 @@ def find_loop(transcript: Transcript) -> Loop | None:
         return None
     head, positions = max(starts.items(), key=lambda pair: len(pair[1]))
     slots = transcript.slots
-    forms = [(call.func, *(slots[n].role for n in iter_slots(call.arguments))) for call in transcript.calls]
-    bodies = {tuple(forms[start:stop]) for start, stop in itertools.pairwise(positions[1:])}
+    keys = [(call.func, *(slots[n].role for n in iter_slots(call.arguments))) for call in transcript.calls]
+    bodies = {tuple(keys[start:stop]) for start, stop in itertools.pairwise(positions[1:])}
     return Loop(head, len(positions), len(bodies) <= 1)
 
 
@@ -62,10 +62,10 @@ def count_rounds(transcript: Transcript, head: ParameterCall, position: int) -> 
 
 
 def choose_rounds(cost: StepCost) -> int:
-    """Return how many rounds of this cost a region should have. Each form of its last one needs a program."""
+    """Return how many rounds of this cost a region should have. Each variant of its last one needs a program."""
     fixed_s = -StepCost().estimate_region_gain_s(1)
     gain_s = cost.gain_s - cost.following_s
-    return next((n for n in range(1, MAX_ROUNDS) if n * gain_s >= MAX_ROUNDS * fixed_s), MAX_ROUNDS)
+    return next((n for n in range(1, MAX_ROUNDS) if n * gain_s >= MIN_GAIN_RATIO * fixed_s), MAX_ROUNDS)
 
 
 def _describe(transcript: Transcript, call: TranscriptCall) -> ParameterCall:

@@ -23,18 +23,18 @@ class StepStartRecord(Backoff):
     parameters: frozenset[int] = frozenset()
     #: The ids of the parameters of all its logs, and the keys of their `Variation`.
     used: set[int] = field(default_factory=set)
-    forms: set[int] = field(default_factory=set)
+    sequences: set[int] = field(default_factory=set)
     #: Whether a later region may be native if torch computes this one.
-    leads_on: bool = False
-    #: For runs that may resume, which have to repeat what they did at first sight: whether torch has computed all later
-    #: regions too.
-    gives_up: bool = False
+    has_later_regions: bool = False
+    #: For runs that may resume, which have to repeat what they did at the first hit: whether torch has computed all
+    #: later regions too.
+    has_fallen_back: bool = False
     #: The elements of the last first call, and those with which the region was too small, each with the reason that
     #: its step has given.
     size: int = 0
     small_sizes: dict[int, Reason] = field(default_factory=dict)
-    #: What the steps that begin here have lost since they last gained.
-    loss_s: float = 0.0
+    #: The time that following has added to the steps that begin here, since they last gained.
+    slowdown_s: float = 0.0
     #: How often its first call has been made.
     hits: int = 0
     #: How many models had been trained one after the other at its last hit.
@@ -44,7 +44,7 @@ class StepStartRecord(Backoff):
     #: The logs since its last program.
     failed_logs: int = 0
     #: How many of its last logs have had calls that were never seen before.
-    new_forms: int = 0
+    new_sequences: int = 0
     #: The functions whose numbers are inputs, and how many programs a changed float has outdated.
     changing: set[Any] = field(default_factory=set)
     outdated: int = 0
@@ -53,7 +53,7 @@ class StepStartRecord(Backoff):
     #: Whether its last log was a whole step, whose calls are all too small for the native kernels of single layers.
     is_light: bool = False
     #: Whether it begins after a cut at no parameter. It then ends before the first, so that layers can share it.
-    is_anywhere: bool = False
+    is_weightless: bool = False
     #: Whether it follows other rounds of a loop. The first rounds often have other calls.
     is_in_loop: bool = False
     #: Whether it comes in every step of a training, unlike an evaluation.
@@ -65,18 +65,20 @@ class StepStartRecord(Backoff):
     _last: int = 0
     _streak: int = 0
     #: By the number of a program, how long its last streak was, and which has followed.
-    _turns: dict[int, tuple[int, int]] = field(default_factory=dict)
+    _successors: dict[int, tuple[int, int]] = field(default_factory=dict)
 
     def expect_next(self, replay: ProgramReplay) -> None:
-        """After a use of one of several programs, put first the one that has followed so many of its uses before.
+        """After a use of one of several programs, put first the one that followed its last streak of this length.
 
         The steps of a critic and a generator begin alike, and a program that takes over has to compute that again.
         """
         if replay.number != self._last:
-            self._turns = {x.number: self._turns[x.number] for x in self.replays if x.number in self._turns}
-            self._turns[self._last] = self._streak, replay.number
+            self._successors = {
+                x.number: self._successors[x.number] for x in self.replays if x.number in self._successors
+            }
+            self._successors[self._last] = self._streak, replay.number
             self._last, self._streak = replay.number, 0
         self._streak += 1
-        length, following = self._turns.get(self._last, (0, 0))
+        length, following = self._successors.get(self._last, (0, 0))
         if length == self._streak:
             self.replays.sort(key=lambda x: x.number != following)

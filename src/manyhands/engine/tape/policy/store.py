@@ -19,14 +19,7 @@ from manyhands.engine.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.match.variation import Symbols
 from manyhands.engine.tape.policy.backoff import MAX_FAILURES, MAX_SKIPPED_STEPS, TOO_SMALL
-from manyhands.engine.tape.policy.decisions import (
-    MAX_CONSTANT_FORMS,
-    MAX_PROGRAMS,
-    MAX_REMEMBERED,
-    MAX_UNUSED,
-    MIN_LONG_STEP_S,
-    RecordingPolicy,
-)
+from manyhands.engine.tape.policy.decisions import MAX_CONSTANT_PROGRAMS, MIN_LONG_STEP_S, RecordingPolicy
 from manyhands.engine.tape.policy.early_start import EarlyStart
 from manyhands.engine.tape.policy.idle_calls import IdleCalls
 from manyhands.engine.tape.policy.ledger import ReplayStatistics
@@ -43,16 +36,24 @@ from manyhands.engine.tape.replay.regions.tails import RegionTail, find_tail
 from manyhands.engine.tape.replay.step_policy import StepPolicy
 from manyhands.engine.tape.replay.steps import MAX_IDLE_ARENA_B, ProgramReplay, TapeReplay
 
-#: So many steps without an evaluation count as an epoch.
+#: These bound memory: the programs of a follower, and its table of first calls.
+MAX_PROGRAMS, MAX_STARTS = 256, 4096
+#: Once this many programs in a row were outdated before they paid for their recording, a cut is better.
+MAX_OUTDATED = 2
+#: This many steps without an evaluation count as an epoch.
 MIN_EPOCH_STEPS = 16
+#: A step with less than this share of the native step's time needs little memory in torch.
+SMALL_STEP_SHARE = 1 / 8
 #: Programs share their arenas, but each has copies of some inputs. This limits those of all together.
 MAX_INPUTS_B = 2**25
-#: Idle programs may keep so many bytes of parameters alive that no module or optimizer holds, such as replaced ones.
+#: Idle programs may keep this many bytes of parameters alive that no module or optimizer holds, such as replaced ones.
 MAX_ORPHANS_B = 2**23
-#: A program is idle after so many steps without it.
+#: A program is idle after this many steps without it.
 RECENT_STEPS = 4
-#: The programs of a model are freed once so many others have been trained since their last use.
+#: The programs of a model are freed once this many others have been trained since their last use.
 MAX_IDLE_GENERATIONS = 4
+#: A model counts as trained after this many steps.
+MIN_GENERATION_STEPS = 4
 #: The heap is trimmed before a new model if the process has grown by this much.
 MAX_HOLES_B = 2**26
 
@@ -61,7 +62,7 @@ class ProgramStore:
     """A cache of native programs, keyed by their first torch call. See `Follower` for the arguments."""
 
     def __init__(
-        self, homes: GradientBuffers, policy: StepPolicy, *, list_owned: Callable[[], set[int]] | None
+        self, grad_buffers: GradientBuffers, policy: StepPolicy, *, list_owned: Callable[[], set[int]] | None
     ) -> None:
         self._list_owned = list_owned
         self.statistics = ReplayStatistics()
@@ -77,7 +78,7 @@ class ProgramStore:
         self.frozen_failures = 0
         #: Whether a program has made casts that autocast would have cached.
         self.has_autocast = False
-        self.homes = homes
+        self.grad_buffers = grad_buffers
         self.decisions = RecordingPolicy(self.statistics, policy)
         self._starts: dict[Hashable, StepStartRecord] = {}
         #: The follower's tables: by program, by first function, and by the `id` of a stock module. They go whenever
@@ -97,11 +98,11 @@ class ProgramStore:
             start.replays.clear()
         #: The program of the last native step.
         self.newest: TapeReplay | None = None
-        self.homes.clear()
+        self.grad_buffers.clear()
         self.codes = CodeCache()
         #: These hold the copies of a step's inputs and parameters.
         self.input_arena, self.region_input_arena, self.weight_arena = Arena(), Arena(), Arena()
-        self._has_made_way = False
+        self._has_released_arena = False
         self._arena, self._backward_arena = Arena(), Arena()
 
     def _drop_tables(self) -> None:
@@ -119,18 +120,18 @@ class ProgramStore:
             for heads in self.decisions.loop_heads.values():
                 for head in [head for head in list(heads) if not set(head.parameters).isdisjoint(parameters)]:
                     heads.pop(head, None)
-            for form in start.forms:
-                self.decisions.variations.pop(form, None)
+            for sequence in start.sequences:
+                self.decisions.variations.pop(sequence, None)
         if (newest := self.newest) is not None and any(id(p) in parameters for p in newest.tape.weights.parameters):
             self.newest = None
-        if self.homes.forget(parameters) and not any(start.replays for start in starts.values()):
+        if self.grad_buffers.forget(parameters) and not any(start.replays for start in starts.values()):
             self._arena, self._backward_arena = Arena(), Arena()
 
     def note_new_model(self) -> None:
         """Note that steps of another model may come."""
         self.early.reset()
         self.frozen_failures = 0
-        if self.early.steps >= self._steps_at_generation + RECENT_STEPS:
+        if self.early.steps >= self._steps_at_generation + MIN_GENERATION_STEPS:
             self._generation, self._steps_at_generation = self._generation + 1, self.early.steps
             self._forget_idle()
         # A model's tables lie between the blocks that its log has freed, and keep those from being joined and reused.
@@ -148,7 +149,7 @@ class ProgramStore:
         """Count a step that begins with the call ``key`` on the parameters among ``ids``; return its record."""
         start = self._starts.get(key)
         if start is None:
-            if len(self._starts) > MAX_REMEMBERED:
+            if len(self._starts) > MAX_STARTS:
                 self._starts = {key: start for key, start in self._starts.items() if start.replays}
             start = self._starts[key] = StepStartRecord(is_training=is_training, used=set(ids))
         start.hits += 1
@@ -169,7 +170,7 @@ class ProgramStore:
         is_first = start.replays, w.is_(w.item(start.replays, 0), replay)
         is_large = w.call(operator.gt, w.fields(replay.tape.program).arena_B, MAX_IDLE_ARENA_B)
         trims = w.all_of(
-            w.fields(store, ProgramStore)._has_made_way,
+            w.fields(store, ProgramStore)._has_released_arena,
             w.any_of(w.is_(w.fields(store, ProgramStore).newest, replay), is_large),
         )
         count = (
@@ -182,8 +183,10 @@ class ProgramStore:
         """Return the last used program that is current, after dropping outdated ones."""
         for replay in start.replays[:]:
             if replay.is_current():
-                if self._has_made_way and (replay is self.newest or replay.tape.program.arena_B > MAX_IDLE_ARENA_B):
-                    self._has_made_way = False
+                if self._has_released_arena and (
+                    replay is self.newest or replay.tape.program.arena_B > MAX_IDLE_ARENA_B
+                ):
+                    self._has_released_arena = False
                     process_memory.trim_heap()
                 return replay
             if replay.flaw:
@@ -200,30 +203,34 @@ class ProgramStore:
     def count_outdated(self, start: StepStartRecord, replay: ProgramReplay) -> bool:
         """Note that a program no longer fits; return whether that keeps happening so soon that a cut is better."""
         start.outdated = 0 if replay.cost.pays_within(replay.uses) else start.outdated + 1
-        return self.policy.adapts and start.outdated >= MAX_UNUSED
+        return self.policy.adapts and start.outdated >= MAX_OUTDATED
 
-    def start_anew(self, start: StepStartRecord) -> None:
+    def reset_start(self, start: StepStartRecord) -> None:
         """Drop the programs and the failures of a region whose calls will be others from now on."""
         self._drop_tables()
         start.replays.clear()
-        start.failures = start.skips = start.logs = start.recordings = start.new_forms = start.misses = 0
+        start.failures = start.skips = start.logs = start.recordings = start.new_sequences = start.misses = 0
         start.cost, start.failed_logs = StepCost(), 0
         start.cuts = {place: reason for place, reason in start.cuts.items() if reason != NEXT_ROUND}
 
-    def make_way(self, start: StepStartRecord) -> None:
+    def release_arena_for(self, start: StepStartRecord) -> None:
         """Free a large arena before torch computes a large step as an exception, so that both do not add up."""
-        if (newest := self.newest) and not start.skips and not 0 < start.cost.eager_s < newest.cost.eager_s / 8:
-            self._free_arena()
+        if (
+            (newest := self.newest)
+            and not start.skips
+            and not 0 < start.cost.eager_s < SMALL_STEP_SHARE * newest.cost.eager_s
+        ):
+            self._release_arena()
 
     def begin_evaluation(self) -> None:
         """Free a large arena after an epoch, since an evaluation needs less of it, and may need torch's memory."""
         if self.statistics.native_steps >= self._steps_at_evaluation + MIN_EPOCH_STEPS:
-            self._free_arena()
+            self._release_arena()
         self._steps_at_evaluation = self.statistics.native_steps
 
-    def _free_arena(self) -> None:
+    def _release_arena(self) -> None:
         if self.newest is not None and self._arena.peak_B > MAX_IDLE_ARENA_B:
-            self._has_made_way = True
+            self._has_released_arena = True
             self._arena.release()
 
     # -- recording -------------------------------------------------------------------------------------------------
@@ -237,10 +244,10 @@ class ProgramStore:
         for old in similar:
             transcript.kept |= old.tape.transcript.kept
         # A program of constant sizes binds nothing, so an epoch's short last batch gets one of its own.
-        constant_forms = (
-            MAX_CONSTANT_FORMS if self.policy.may_resume else 1 + any(replay.uses > 1 for replay in similar)
+        constant_programs = (
+            MAX_CONSTANT_PROGRAMS if self.policy.may_resume else 1 + any(replay.uses > 1 for replay in similar)
         )
-        varies = len(variation.samples) > constant_forms and not variation.needs_constants
+        varies = len(variation.samples) > constant_programs and not variation.needs_constants
         has_complex = any(slot.base >= 0 and slot.value.dtype.is_complex for slot in transcript.slots)
         guesses = self.policy.adapts and start.cost.eager_s >= MIN_LONG_STEP_S and not (has_complex or start.is_light)
         has_symbols = varies or (guesses and len(variation.samples) == 1)
@@ -279,7 +286,7 @@ class ProgramStore:
     def _make_replay(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> ProgramReplay:
         tape.inputs.rewind()
         try:
-            if found := self.codes.find(tape, self.homes):
+            if found := self.codes.find(tape, self.grad_buffers):
                 self.decisions.gain_s -= start.cost.log_s
                 return self._bind(tape, *found)
             recording = self._compile(start, tape, symbols)
@@ -308,13 +315,13 @@ class ProgramStore:
         self.decisions.gain_s -= start.cost.record_s
         self._arena.release()
         if parts is None:
-            return Recording(tape, symbols, homes=self.homes, policy=self.policy)
+            return Recording(tape, symbols, grad_buffers=self.grad_buffers, policy=self.policy)
         process_memory.raise_mmap_threshold()  # or each step would get fresh pages for what the regions save
         return RegionRecording(tape, symbols, parts)
 
     def _bind(self, tape: Tape, recording: Recording | RegionRecording, sizes: list[int] | None) -> ProgramReplay:
         if isinstance(recording, Recording):
-            return TapeReplay(tape, recording.bind(tape, sizes, self._arena, self.homes), self.homes)
+            return TapeReplay(tape, recording.bind(tape, sizes, self._arena, self.grad_buffers), self.grad_buffers)
         return RegionReplay(tape, recording.bind(tape, sizes, self._arena, self._backward_arena))
 
     def _make_room(self) -> None:
@@ -344,7 +351,7 @@ class ProgramStore:
             else:
                 kept.update(sizes_B)
                 kept_B += is_idle * sum(sizes_B.values())
-        self.homes.keep_only(kept)
+        self.grad_buffers.keep_only(kept)
 
     def drop(self, start: StepStartRecord, replay: ProgramReplay) -> None:
         """Discard a program. If it has a flaw, leave steps with the same first call to torch for a long time."""

@@ -47,10 +47,12 @@ class CodeCache:
         """Return whether there is code for the calls and sizes of a complete log."""
         return any(self._iter_matches(transcript, context))
 
-    def find(self, tape: Tape, homes: GradientBuffers) -> tuple[Recording | RegionRecording, list[int]] | None:
+    def find(self, tape: Tape, grad_buffers: GradientBuffers) -> tuple[Recording | RegionRecording, list[int]] | None:
         """Return a recording to which a new tape can be bound, with the values of its symbols."""
         for (recording, *_, kept), sizes in self._iter_matches(tape.transcript, tape.context):
-            if kept == tape.transcript.kept and (not isinstance(recording, Recording) or recording.fits(tape, homes)):
+            if kept == tape.transcript.kept and (
+                not isinstance(recording, Recording) or recording.fits(tape, grad_buffers)
+            ):
                 return recording, sizes
         return None
 

@@ -28,7 +28,7 @@ MAX_ACCURATE_ROW = 2**14
 NUDGE = 1e-6
 #: In a step with half precision, by about one rounding of bfloat16.
 HALF_NUDGE = 2**-8
-#: Drawing takes longer than many a backward pass, so a seed repeats after so many values. Few sizes share its factor.
+#: Drawing takes longer than many a backward pass, so a seed repeats after this many values. Few sizes share its factor.
 SEED_PERIOD = 4099
 
 _distrusted: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()

@@ -34,7 +34,7 @@ class GradientSlice(NamedTuple):
     gradient: ProgramBuffer
 
 
-def find_slice(
+def find_gradient_slice(
     code: Sequence[Instruction], gradient: ProgramBuffer, *, movable: Collection[ProgramBuffer]
 ) -> GradientSlice | None:
     """Return the slice of the backward pass that has the smallest inputs; None unless those are less than the gradient.

@@ -126,14 +126,14 @@ class GradientBuffers:
     """One gradient buffer per parameter, which all native programs write and which becomes the parameter's ``.grad``.
 
     ``find_view`` may return that tensor, if it is part of a flat buffer. Others are allocated here. Autograd makes a
-    new tensor in each step, so these are lent only as long as the loop keeps none beyond ``zero_grad``.
+    new tensor in each step, so the loop gets these only as long as it keeps none beyond ``zero_grad``.
     """
 
     def __init__(self, find_view: Callable[[nn.Parameter], Tensor | None] = lambda _: None) -> None:
         self._find_view = find_view
         self._own: dict[int, tuple[Tensor, Tensor]] = {}  # by `id`, each parameter with its buffer
         #: For each tensor that is allocated here, the alias that the loop gets views of; its storage counts them.
-        self.loans: dict[Tensor, Tensor] = {}
+        self.aliases: dict[Tensor, Tensor] = {}
         #: Whether the loop gets copies instead.
         self.copies = False
         #: Whether every gradient is zero, so that the next pass need not add to it.
@@ -145,21 +145,21 @@ class GradientBuffers:
         view = self._find_view(leaf)
         if view is not None and view.shape == leaf.shape and view.dtype is leaf.dtype:
             return view
-        _, home = self._own.get(id(leaf), (leaf, None))
-        if home is None or home.shape != leaf.shape or home.dtype is not leaf.dtype:
-            home = torch.empty_like(leaf, requires_grad=False)
-            self._own[id(leaf)] = leaf, home
-            self.loans[home] = make_untracked_alias(home)
-        return home
+        _, buffer = self._own.get(id(leaf), (leaf, None))
+        if buffer is None or buffer.shape != leaf.shape or buffer.dtype is not leaf.dtype:
+            buffer = torch.empty_like(leaf, requires_grad=False)
+            self._own[id(leaf)] = leaf, buffer
+            self.aliases[buffer] = make_untracked_alias(buffer)
+        return buffer
 
     def forget(self, parameters: Iterable[int]) -> bool:
         """Drop the buffers of the parameters with these ids; return whether there were any."""
-        homes = [entry[1] for key in parameters if (entry := self._own.pop(key, None))]
-        if homes:  # a delivery may be reading the table
-            self.loans = dict(self.loans)
-            for home in homes:
-                self.loans.pop(home, None)
-        return bool(homes)
+        dropped = [entry[1] for key in parameters if (entry := self._own.pop(key, None))]
+        if dropped:  # a delivery may be reading the table
+            self.aliases = dict(self.aliases)
+            for buffer in dropped:
+                self.aliases.pop(buffer, None)
+        return bool(dropped)
 
     def keep_only(self, parameters: set[int]) -> None:
         """Drop the buffers of all parameters but those with these ids."""
@@ -168,26 +168,28 @@ class GradientBuffers:
     def clear(self) -> None:
         """Drop the allocated gradient buffers. The programs that write them must be discarded, too."""
         self._own.clear()
-        self.loans.clear()
+        self.aliases.clear()
 
 
 class GradientDelivery:
     """Accumulates the gradients of one program into ``.grad``; ``gradients`` has their buffers by slot."""
 
-    def __init__(self, homes: GradientBuffers, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
+    def __init__(self, buffers: GradientBuffers, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
         # The last layer's first, as from autograd: buckets are sent in that order.
         self.numbers = numbers = sorted(gradients, reverse=True)
         self.parameters: list[nn.Parameter] = [values[number] for number in numbers]
-        self.homes = homes
+        self.buffers = buffers
         self._reducers = ReducerNotice(self.parameters)
         self._targets = [gradients[number] for number in numbers]
-        loans = homes.loans
-        self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in loans]
-        self._loans = [loans[home] for home in self._targets if home in loans]
-        shared = [loans.get(home, home) for home in self._targets]  # no other tensor's memory can be taken away
+        aliases = buffers.aliases
+        self._aliased_parameters = [
+            p for p, buffer in zip(self.parameters, self._targets, strict=True) if buffer in aliases
+        ]
+        self._aliases = [aliases[buffer] for buffer in self._targets if buffer in aliases]
+        shared = [aliases.get(buffer, buffer) for buffer in self._targets]  # no other tensor's memory can be taken away
         addresses = list(map(Tensor.data_ptr, self._targets))
-        self._storages = [loan.untyped_storage() for loan in self._loans]
-        self._storage_ids = list(map(storage_id, self._loans))
+        self._storages = [alias.untyped_storage() for alias in self._aliases]
+        self._storage_ids = list(map(storage_id, self._aliases))
         self._earlier: list[tuple[Tensor, Tensor]] = []
         self._grads: list[Any] = []
         self._is_fresh = True  # no parameter has a gradient
@@ -203,45 +205,49 @@ class GradientDelivery:
 
     def plan_fresh(self) -> WalkerRow:
         """Return whether no parameter has a gradient, and the loop keeps none that the program would overwrite."""
-        are_returned = w.yields(count_storage_users, self._storage_ids, [2] * len(self._loans))
-        return w.all_of(w.yields(_get_grad, self.parameters, [None] * len(self.parameters)), are_returned)
+        are_unreferenced = w.yields(count_storage_users, self._storage_ids, [2] * len(self._aliases))
+        return w.all_of(w.yields(_get_grad, self.parameters, [None] * len(self.parameters)), are_unreferenced)
 
     def _plan_hand_over(self) -> Iterator[WalkerRow]:
-        lend = w.choose(w.fields(self.homes).copies, Tensor.clone, _get_data)
-        if self._loans:
-            yield w.each(_set_grad, self._borrowers, w.each(lend, self._loans))
-        views = [pair for pair in zip(self.parameters, self._targets, strict=True) if pair[1] not in self.homes.loans]
+        to_grad = w.choose(w.fields(self.buffers).copies, Tensor.clone, _get_data)
+        if self._aliases:
+            yield w.each(_set_grad, self._aliased_parameters, w.each(to_grad, self._aliases))
+        views = [
+            pair for pair in zip(self.parameters, self._targets, strict=True) if pair[1] not in self.buffers.aliases
+        ]
         if views:
             yield w.each(_set_grad, *map(list, zip(*views, strict=True)))
 
-    def is_borrowed(self) -> bool:
+    def is_referenced(self) -> bool:
         """Return whether the training loop still references an earlier gradient that the program would overwrite."""
-        if not self._loans or self.homes.copies:
+        if not self._aliases or self.buffers.copies:
             return False
-        # Each storage is used by its Python object and by the loan; what the loop gets is one more view.
-        views = sum(map(count_storage_users, self._storage_ids)) - 2 * len(self._loans)
-        return bool(views) and views != sum(map(_lies_in, map(_get_grad, self._borrowers), self._loans))
+        # Each storage is used by its Python object and by the alias; what the loop gets is one more view.
+        views = sum(map(count_storage_users, self._storage_ids)) - 2 * len(self._aliases)
+        return bool(views) and views != sum(map(_lies_in, map(_get_grad, self._aliased_parameters), self._aliases))
 
     def will_add(self) -> bool:
         """Return whether the next pass adds to earlier gradients."""
-        return not self.homes.are_zero and any(p.grad is not None for p in self.parameters)
+        return not self.buffers.are_zero and any(p.grad is not None for p in self.parameters)
 
     def save_earlier(self) -> None:
         """Put aside the accumulated gradients that the program is about to overwrite."""
         self._grads = list(map(_get_grad, self.parameters))
         self._is_fresh = all(map(operator.is_, self._grads, itertools.repeat(None)))
         self._is_in_place = not self._is_fresh and self._are_in_place(self._grads)
-        if not (self._is_fresh or self.homes.are_zero):
+        if not (self._is_fresh or self.buffers.are_zero):
             pairs = zip(self._grads, self._targets, strict=True)
-            self._earlier = [(home, home.clone()) for grad, home in pairs if self._is_in_place or _lies_in(grad, home)]
+            self._earlier = [
+                (buffer, buffer.clone()) for grad, buffer in pairs if self._is_in_place or _lies_in(grad, buffer)
+            ]
 
     def restore_earlier(self) -> None:
         """Restore the accumulated gradients saved by `save_earlier`, undoing the native program's writes."""
-        for grad, home in zip(self._grads, self._targets, strict=False):  # none are left after `accumulate`
-            if _lies_in(grad, home):
-                home.zero_()
-        for home, earlier in self._earlier:
-            home.copy_(earlier)
+        for grad, buffer in zip(self._grads, self._targets, strict=False):  # none are left after `accumulate`
+            if _lies_in(grad, buffer):
+                buffer.zero_()
+        for buffer, earlier in self._earlier:
+            buffer.copy_(earlier)
         self._earlier = []
         self._grads = []
 
@@ -249,20 +255,20 @@ class GradientDelivery:
         """Accumulate the new gradients into ``.grad``."""
         earlier, self._earlier = self._earlier, []
         grads, self._grads = self._grads, []
-        self.homes.are_zero = False
+        self.buffers.are_zero = False
         if earlier:
-            foreach_add_([home for home, _ in earlier], [before for _, before in earlier])
-        loans, lend = self.homes.loans, Tensor.clone if self.homes.copies else _get_data
+            foreach_add_([buffer for buffer, _ in earlier], [before for _, before in earlier])
+        aliases, to_grad = self.buffers.aliases, Tensor.clone if self.buffers.copies else _get_data
         if self._is_fresh:
             self.hand_over()
         elif not self._is_in_place:
-            for parameter, home, grad in zip(self.parameters, self._targets, grads, strict=True):
+            for parameter, buffer, grad in zip(self.parameters, self._targets, grads, strict=True):
                 if grad is None:
-                    parameter.grad = lend(loans[home]) if home in loans else home
+                    parameter.grad = to_grad(aliases[buffer]) if buffer in aliases else buffer
                 elif grad.is_sparse:
-                    parameter.grad = home + grad
-                elif not _lies_in(grad, home):
-                    grad.detach().add_(home)
+                    parameter.grad = buffer + grad
+                elif not _lies_in(grad, buffer):
+                    grad.detach().add_(buffer)
 
     def finish(self, inputs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """Call the hooks that follow accumulation, and let torch go on from ``inputs`` and their gradients."""
@@ -272,9 +278,9 @@ class GradientDelivery:
                     for notify in list(post_accumulate_hooks(parameter).values()):
                         notify(parameter)
         if (root := self._reducers.find_root()) is not None:
-            run_pass((root,), (root.detach(),), retains=True)
+            run_accumulating_pass((root,), (root.detach(),), retains=True)
         if inputs:
-            run_pass(*zip(*inputs, strict=True))
+            run_accumulating_pass(*zip(*inputs, strict=True))
 
 
 class GradientSnapshot:
@@ -306,7 +312,7 @@ class GradientSnapshot:
                 grad.detach().copy_(self._values[number]) if number in self._values else grad.detach().zero_()
 
 
-def run_pass(roots: Sequence[Tensor], gradients: Sequence[Tensor], *, retains: bool = False) -> None:
+def run_accumulating_pass(roots: Sequence[Tensor], gradients: Sequence[Tensor], *, retains: bool = False) -> None:
     """Run a backward pass that adds to ``.grad``."""
     if run_engine is None:
         run_torch_backward(roots, gradients, retains=retains)
@@ -319,5 +325,5 @@ def run_torch_backward(roots: Any, gradients: Any, *, retains: bool = False) -> 
     inspect.unwrap(torch.autograd.backward)(roots, gradients, retains)
 
 
-def _lies_in(grad: Tensor | None, home: Tensor) -> bool:
-    return grad is home or (grad is not None and not grad.is_sparse and grad.data_ptr() == home.data_ptr())
+def _lies_in(grad: Tensor | None, buffer: Tensor) -> bool:
+    return grad is buffer or (grad is not None and not grad.is_sparse and grad.data_ptr() == buffer.data_ptr())

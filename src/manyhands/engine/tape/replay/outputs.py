@@ -31,7 +31,7 @@ from manyhands.engine.tape.replay.retained import RetainedGraph
 SECOND_BACKWARD = (
     "Trying to backward through the graph a second time. Specify retain_graph=True in the first call of backward()."
 )
-#: Small results are made for so many steps at once, up to so many bytes for each. An empty tensor takes `TENSOR_B`.
+#: Small results are made for `SUPPLIED_STEPS` at once, up to `MAX_SUPPLIED_B` each. An empty tensor takes `TENSOR_B`.
 SUPPLIED_STEPS, MAX_SUPPLIED_B, TENSOR_B = 32, 2**14, 512
 
 

@@ -9,7 +9,7 @@ from manyhands._internal.comparison import StepResults
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.program import NativeProgram
 from manyhands.engine.tape.defer.bounds import NeedsCut
-from manyhands.engine.tape.defer.costs import BORDER_S, StepCost
+from manyhands.engine.tape.defer.costs import TRANSITION_S, StepCost
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript
 from manyhands.engine.tape.ir.instructions import ProgramBuffer, TorchCall, UnsupportedOperator, View, get_buffers
 from manyhands.engine.tape.ir.memory import make_separate_alias
@@ -19,7 +19,7 @@ from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.match.variation import Symbols
 from manyhands.engine.tape.replay.check import differentiate, find_discontinuous
 from manyhands.engine.tape.replay.code import RecordedCode
-from manyhands.engine.tape.replay.factors import GradientFactors, GradientSlice, find_slice
+from manyhands.engine.tape.replay.factors import GradientFactors, GradientSlice, find_gradient_slice
 from manyhands.engine.tape.replay.gradients import GradientBuffers, find_factor_listener, is_awaited_early
 from manyhands.engine.tape.replay.history import KEPT_FOR_BACKWARD, plan_history
 from manyhands.engine.tape.replay.playback import Playback
@@ -42,7 +42,9 @@ class Recording(RecordedCode):
     #: For some, what another rank can compute them from.
     factors: dict[int, GradientFactors]
 
-    def __init__(self, tape: Tape, symbols: Symbols | None, *, homes: GradientBuffers, policy: StepPolicy) -> None:
+    def __init__(
+        self, tape: Tape, symbols: Symbols | None, *, grad_buffers: GradientBuffers, policy: StepPolicy
+    ) -> None:
         transcript, keeps_graph = tape.transcript, policy.keeps_graph
         playback = Playback(tape, symbols, keeps_graph=keeps_graph)
         recorder, saved, leaves = playback.recorder, playback.saved, playback.leaves
@@ -57,7 +59,7 @@ class Recording(RecordedCode):
             raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
         if policy.adapts and self.history.branches:
             cost, branches = StepCost.of(transcript), Transcript([*self.history.branches.values()], transcript.slots)
-            if cost.gain_s > BORDER_S and StepCost.of(branches).eager_s > MAX_BRANCH_SHARE * cost.eager_s:
+            if cost.gain_s > TRANSITION_S and StepCost.of(branches).eager_s > MAX_BRANCH_SHARE * cost.eager_s:
                 raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
         recorder.pause(saved.begin_backward(keeps_graph=keeps_graph), ends_forward=True)
         forward_buffers = {buffer for instruction in recorder.code for buffer in instruction.writes}
@@ -82,15 +84,15 @@ class Recording(RecordedCode):
         self.rough_values = {n for n, view in self.outputs.items() if view.buffer in jumps}
         self.rough_gradients = {n for n, view in sources.items() if view.buffer in jumps}
         parameters = transcript.find_slots(SlotRole.PARAMETER)
-        targets = {n: homes.find(tape.values[n]) for n in parameters if n in sources}
+        targets = {n: grad_buffers.find(tape.values[n]) for n in parameters if n in sources}
         #: Where the program leaves the gradient of each input, by slot.
         self.input_gradients = {n: view for n, view in sources.items() if n not in targets}
         builder = playback.lower(get_buffers([*self.outputs.values(), *sources.values()]))
-        self._home_strides = {n: home.stride() for n, home in targets.items()}
+        self._grad_strides = {n: grad.stride() for n, grad in targets.items()}
         length = len(builder.code)
-        self._home_buffers = {
-            n: _write_gradient(builder, sources[n], home, may_move=sources[n].buffer not in forward_buffers)
-            for n, home in targets.items()
+        self._grad_buffers = {
+            n: _write_gradient(builder, sources[n], grad, may_move=sources[n].buffer not in forward_buffers)
+            for n, grad in targets.items()
         }
         if any(is_awaited_early(tape.values[n]) for n in targets):
             hoist_copies(builder.code, length)
@@ -99,20 +101,20 @@ class Recording(RecordedCode):
         self._loss = self.outputs.get(transcript.loss)
         given = [playback.views[n].buffer for n in (*self._parameters, *tape.inputs.copies, *tape.numbers)]
         kept = get_buffers([*self.outputs.values(), *self.input_gradients.values()])
-        super().__init__(playback, builder, kept, [*given, *self._home_buffers.values()])
+        super().__init__(playback, builder, kept, [*given, *self._grad_buffers.values()])
 
-    def fits(self, tape: Tape, homes: GradientBuffers) -> bool:
+    def fits(self, tape: Tape, grad_buffers: GradientBuffers) -> bool:
         """Return whether the gradients of a tape with the same structure have the layout that the code writes."""
-        return all(homes.find(tape.values[n]).stride() == stride for n, stride in self._home_strides.items())
+        return all(grad_buffers.find(tape.values[n]).stride() == stride for n, stride in self._grad_strides.items())
 
-    def bind(self, tape: Tape, sizes: list[int] | None, arena: Arena, homes: GradientBuffers) -> Recording:
+    def bind(self, tape: Tape, sizes: list[int] | None, arena: Arena, grad_buffers: GradientBuffers) -> Recording:
         """Return a copy whose program computes a tape, at first for these sizes or else the recorded ones."""
         bound = self._copy_for(tape)
-        bound.gradients = {n: homes.find(tape.values[n]) for n in self._home_buffers}
-        is_awaited = any(is_awaited_early(tape.values[n]) for n in self._home_buffers)
-        stages = plan_stages(self.code, self._home_buffers) if is_awaited else {}
+        bound.gradients = {n: grad_buffers.find(tape.values[n]) for n in self._grad_buffers}
+        is_awaited = any(is_awaited_early(tape.values[n]) for n in self._grad_buffers)
+        stages = plan_stages(self.code, self._grad_buffers) if is_awaited else {}
         bound.stages = list(stages.values())
-        slices = {n: found for n in self._home_buffers if (found := self._find_slice(n, bound.gradients[n], tape))}
+        slices = {n: found for n in self._grad_buffers if (found := self._find_slice(n, bound.gradients[n], tape))}
         bound.program = program = NativeProgram(
             self.code,
             arena,
@@ -125,22 +127,20 @@ class Recording(RecordedCode):
         scratch = Arena() if slices else arena
         bound.factors = {n: GradientFactors(found, program, scratch) for n, found in slices.items()}
         program.move((self._views[n].buffer, tape.values[n]) for n in self._parameters)
-        program.move((self._home_buffers[n], home) for n, home in bound.gradients.items())
+        program.move((self._grad_buffers[n], grad) for n, grad in bound.gradients.items())
         if self._saved is not None:
             self._saved.read = program.to_tensor
         tape.attach(program, self._views, self.symbols)
         return bound
 
-    def _find_slice(self, slot: int, home: Tensor, tape: Tape) -> GradientSlice | None:
+    def _find_slice(self, slot: int, grad: Tensor, tape: Tape) -> GradientSlice | None:
         parameter = tape.values[slot]
-        if find_factor_listener(parameter) is None or (home.dtype, home.stride()) != (
-            torch.float32,
-            parameter.stride(),
-        ):
+        has_layout = grad.dtype is torch.float32 and grad.stride() == parameter.stride()
+        if find_factor_listener(parameter) is None or not has_layout:
             return None
-        found = find_slice(self.code, self._home_buffers[slot], movable=self._movable)
+        found = find_gradient_slice(self.code, self._grad_buffers[slot], movable=self._movable)
         # A kernel that reads a weight, or another gradient, is not worth sending for.
-        large = {*self._home_buffers.values(), *(self._views[n].buffer for n in self._parameters)}
+        large = {*self._grad_buffers.values(), *(self._views[n].buffer for n in self._parameters)}
         return found if found and large.isdisjoint(found.inputs) else None
 
     def update_root(self) -> Tensor | None:
@@ -154,17 +154,15 @@ def _write_gradient(builder: Builder, gradient: View, target: Tensor, *, may_mov
     """Make the program compute a gradient directly in ``target`` if the layouts match, and otherwise copy it there.
     Return the buffer that stands for ``target``.
     """
-    buffer, home = gradient.buffer, View.of(make_separate_alias(target))
-    fits = (
-        buffer.size_B == home.size * home.dtype.itemsize and gradient.is_dense(home.order) and home.is_dense(home.order)
-    )
+    buffer, out = gradient.buffer, View.of(make_separate_alias(target))
+    fits = buffer.size_B == out.size * out.dtype.itemsize and gradient.is_dense(out.order) and out.is_dense(out.order)
     if may_move and buffer.storage is None and fits:
-        buffer.storage = home.buffer.storage
+        buffer.storage = out.buffer.storage
         return buffer
-    if home.size:
+    if out.size:
         try:
-            builder.assign(home, gradient)
+            builder.assign(out, gradient)
         except UnsupportedOperator:
             copy = torch.ops.aten.copy_.default
-            builder.code.append(TorchCall({buffer}, {home.buffer}, copy, [home, gradient], {}, [None]))
-    return home.buffer
+            builder.code.append(TorchCall({buffer}, {out.buffer}, copy, [out, gradient], {}, [None]))
+    return out.buffer

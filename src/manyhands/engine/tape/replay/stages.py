@@ -12,7 +12,7 @@ from manyhands.engine.tape.ir.sizes import get_hint
 
 #: A stage costs about 0.1 ms of Python, and a gigabit link takes 2 ms for the fewest bytes that it finishes.
 MIN_STAGE_B, MAX_STAGES = 2**18, 48
-#: A long program with few gradients, as of a frozen model's adapters, has a stage for so many instructions.
+#: A long program with few gradients, as of a frozen model's adapters, has a stage for this many instructions.
 STAGE_INSTRUCTIONS = 32
 
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 class StepPolicy:
     """Use one of the instances below."""
 
-    #: Steps are recorded at first sight, whatever that costs, so that a resumed run has the same bits.
+    #: Steps are recorded at the first hit, whatever that costs, so that a resumed run has the same bits.
     may_resume: bool
     #: The owner reads the autograd graph of the whole loss, so a region ends with its last layers.
     keeps_graph: bool

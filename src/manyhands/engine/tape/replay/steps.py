@@ -46,13 +46,14 @@ from manyhands.engine.tape.replay.retained import RetainedGraph, can_retain
 
 #: Torch repeats this use of a program, and from there on each that doubles the count.
 FIRST_CHECK = 1
-#: For a longer step the count grows by a larger factor, from the first use that has earned a check on.
-MAX_CHEAP_CHECK_S, FIRST_EARNED_CHECK, CHECK_FACTOR = 0.01, 64, 4
-#: One step may have an unlucky maximum. After a disagreement each use is checked, until so many in a row have agreed.
-MIN_AGREEMENTS = 4
-#: A program that disagrees with torch so often before that is dropped.
-MAX_DISAGREEMENTS = 3
-#: Torch computes a step again for each result in a later pass. Beyond so many, and one in so many steps, it loses.
+#: For a step beyond `MAX_CHEAP_CHECK_S`, later checks begin at `FIRST_COSTLY_CHECK`, and the count grows faster.
+MAX_CHEAP_CHECK_S, FIRST_COSTLY_CHECK, CHECK_FACTOR = 0.01, 64, 4
+#: One step may have an unlucky maximum. After a failed check each use is checked, until this many in a row pass.
+MIN_PASSED_CHECKS = 4
+#: A program that fails this many checks before that is dropped.
+MAX_FAILED_CHECKS = 3
+#: Torch computes a step again for each result in a later pass. A program is dropped after more such passes than
+#: `MAX_LATER_PASSES` and one for every `STEPS_PER_LATER_PASS` uses.
 MAX_LATER_PASSES, STEPS_PER_LATER_PASS = 16, 4
 #: A larger arena is given back to the system while torch computes, so that both do not add up.
 MAX_IDLE_ARENA_B = 8 * 2**20
@@ -83,9 +84,9 @@ class ProgramReplay(abc.ABC):
         #: Why it should not be used again.
         self.flaw: Reason | None = None
         # Of the models that share the code, the 1st, 2nd, 4th and so on are checked from their start.
-        self._next_check = FIRST_CHECK * (1 if recording.usage.bindings.bit_count() == 1 else FIRST_EARNED_CHECK)
+        self._next_check = FIRST_CHECK * (1 if recording.usage.bindings.bit_count() == 1 else FIRST_COSTLY_CHECK)
         self._only_checked_sizes: list[int] | None = None
-        self._disagreements = self._agreements = 0
+        self._failed_checks = self._passed_checks = 0
         assert recording.outcome is not None
         logged = comparison.StepResults({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
         recorded = comparison.StepResults(recording.outcome.values, {})
@@ -202,24 +203,24 @@ class ProgramReplay(abc.ABC):
         if difference:
             check.distrust(tape.weights.parameters)
             recording.usage.is_trusted = False
-            self._disagreements += 1
-            self._agreements = 0
+            self._failed_checks += 1
+            self._passed_checks = 0
             self._next_check = min(self._next_check, self.uses + 1)
-            if self._disagreements >= MAX_DISAGREEMENTS:
+            if self._failed_checks >= MAX_FAILED_CHECKS:
                 self.flaw = Reason(difference)
             raise UnrecordableStep(difference)
 
-    def _note_agreement(self) -> None:
+    def _note_passed_check(self) -> None:
         """Put the next check off, unless a recent one has failed."""
-        self._agreements += 1
-        if self._disagreements and self._agreements < MIN_AGREEMENTS:
+        self._passed_checks += 1
+        if self._failed_checks and self._passed_checks < MIN_PASSED_CHECKS:
             return
-        self._disagreements = 0
+        self._failed_checks = 0
         tape, use = self.tape, self.uses + 1
         is_first_size = self._next_check == FIRST_CHECK or self._only_checked_sizes == tape.program.sizes
         self._only_checked_sizes = tape.program.sizes if is_first_size else None
         is_soon = self.cost.eager_s <= MAX_CHEAP_CHECK_S * self.share_of_step
-        self._next_check = 2 * use if is_soon else max(FIRST_EARNED_CHECK, CHECK_FACTOR * use)
+        self._next_check = 2 * use if is_soon else max(FIRST_COSTLY_CHECK, CHECK_FACTOR * use)
 
 
 class BackwardTables(NamedTuple):
@@ -242,15 +243,15 @@ class TapeReplay(ProgramReplay):
 
     recording: Recording
 
-    def __init__(self, tape: Tape, recording: Recording, homes: GradientBuffers) -> None:
+    def __init__(self, tape: Tape, recording: Recording, grad_buffers: GradientBuffers) -> None:
         transcript = tape.transcript
         self._has_history = transcript.has_history
         self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
         super().__init__(tape, recording)
-        self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
+        self.delivery = GradientDelivery(grad_buffers, recording.gradients, tape.values)
         stages = [*recording.stages, recording.gradients.keys() - set().union(*recording.stages)]
         self._stages = [
-            GradientDelivery(homes, {n: recording.gradients[n] for n in slots}, tape.values)
+            GradientDelivery(grad_buffers, {n: recording.gradients[n] for n in slots}, tape.values)
             for slots in (stages if recording.stages else ())
         ]
         self._outputs = KeptOutputs(tape, recording)
@@ -287,7 +288,7 @@ class TapeReplay(ProgramReplay):
         is_usual = w.all_of(
             is_usual,
             w.any_of(self._hooks.plan_none(), w.not_(w.call(TapeReplay.has_hooks, replay))),
-            w.not_(w.call(self.delivery.is_borrowed)),
+            w.not_(w.call(self.delivery.is_referenced)),
         )
         compute_gradients = w.put(recording.factor.data, (), 1.0), recording.program.plan_run(-1)
         hand_over = (
@@ -349,7 +350,7 @@ class TapeReplay(ProgramReplay):
         recording, tape = self.recording, self.tape
         is_checked = self._is_check_due() and factor != 0
         # The regular checks might all fall on the first of a loop's micro-batches.
-        is_first_sum = not self._has_added and self._agreements > 0 and factor != 0 and self.delivery.will_add()
+        is_first_sum = not self._has_added and self._passed_checks > 0 and factor != 0 and self.delivery.will_add()
         expected = self._compute_by_torch(factor) if is_checked else None
         snapshot = GradientSnapshot(self.delivery) if is_checked or is_first_sum else None
         # A check may still take gradients back.
@@ -443,7 +444,7 @@ class TapeReplay(ProgramReplay):
             values |= self._differentiate_views(self._outputs.make_views(given), leaves)
         play = functools.partial(self._play, factor)
         self._compare(comparison.StepResults(values, gradients), expected, play, self.recording.rough_gradients)
-        self._note_agreement()
+        self._note_passed_check()
 
     def _differentiate_views(self, values: Mapping[int, Tensor], leaves: Mapping[int, Tensor]) -> dict[Any, Tensor]:
         """Return what a later backward pass would get from the kept views of leaves, as further values."""

@@ -19,7 +19,7 @@ from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat.modes import without_dispatch_modes
 from manyhands.engine.tape.ir.calls import CallEffect, SlotRole, TensorMetadata, Transcript, TranscriptCall, iter_slots
 
-#: A product is faster than the transform up to so many modes, if they are at most this share of the points.
+#: A product is faster than the transform up to this many modes, if they are at most this share of the points.
 MAX_MODES, MAX_MODE_SHARE = 64, 1 / 4
 MAX_BASIS_ELEMENTS = 2**20
 #: With the dims that each transforms by default.

@@ -28,7 +28,7 @@ from manyhands.engine.tape.lower.rules import random
 SPARSE = "sparse"
 #: The elements from which a first argument is looked at, and from which its zeros are counted.
 MIN_ELEMENTS, MIN_SPARSE_ELEMENTS = 2**14, 2**18
-#: Skipping zeros pays up to this share of other values, which is estimated from so many rows.
+#: Skipping zeros pays up to `MAX_DENSITY` of other values, which is estimated from `SAMPLED_ROWS`.
 MAX_DENSITY, SAMPLED_ROWS = 0.05, 8
 #: Finding the nonzero elements takes as long as a dense product with this many columns (2708 × 1433, Skylake).
 SEARCH_COLUMNS = 16

@@ -1,4 +1,4 @@
-"""Decides whether a single torch call runs natively. When in doubt, torch computes it.
+"""Decides whether a single torch call runs natively. Torch computes any that no rule takes.
 
 - Algorithms are chosen by the arguments alone, never by timing or counting, so a run repeats bit for bit.
 - Torch computes both a checkpointed function and its recomputation, which have to save the same tensors. The one

@@ -59,7 +59,7 @@ class FlagBuilder:
         return placed
 
     def combine(self, name: str, a: RowFlags, b: RowFlags, size: int) -> RowFlags:
-        """Return the union ("max") or the intersection ("min") of two sets of a buffer with so many elements."""
+        """Return the union ("max") or the intersection ("min") of two sets of a buffer with ``size`` elements."""
         if a == b:
             return a
         for small, large in ((a, b), (b, a)) if name == "max" and a.pattern == b.pattern else ():
@@ -77,7 +77,7 @@ class FlagBuilder:
 
     def transfer(self, flags: RowFlags | None, out: View, x: View, row: int) -> RowFlags | None:
         """Return the elements of ``x`` at whose indices ``out`` has one of a set. Both have one shape, and ``out``
-        fills its buffer, apart from being expanded. Parts of a ``row`` of so many elements are not worth telling apart.
+        fills its buffer, apart from being expanded. Parts of a row of ``row`` elements are not worth telling apart.
         """
         size = count_elements(x)
         if flags is None:

@@ -29,7 +29,7 @@ from manyhands.engine.tape.lower.rules.products import emit_product
 CHANNELS_LAST = get_channels_last_order(4)
 #: Inputs with fewer channels are read as planes where they lie, as the first layer's are.
 MIN_INTERLEAVED_CHANNELS = 8
-#: A changing batch size is often first seen in a short last batch. Kernels are chosen for at least so many images.
+#: A changing batch size is often first seen in a short last batch. Kernels are chosen for at least this many images.
 MIN_PLANNED_BATCH = 8
 
 

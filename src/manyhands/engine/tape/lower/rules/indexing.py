@@ -18,9 +18,9 @@ from manyhands.engine.tape.lower.builder import MIN_PARALLEL_ELEMENTS, Builder, 
 #: As in ``kernels/indexing.cpp``.
 MAX_DIMS = 5
 MAX_INDICES = 3
-#: Every thread of a scatter reads all indices, which pays only for rows of at least so many numbers.
+#: Every thread of a scatter reads all indices, which pays only for rows of at least this many numbers.
 MIN_PARALLEL_ROW = 16
-#: Adding to some rows of a table beats adding whole tables if these have so many times as many rows.
+#: Adding to some rows of a table beats adding whole tables if these have this many times as many rows.
 MIN_ROWS_PER_LOOKUP = 8
 #: A shorter row takes as long as one of this length.
 ROW_ELEMENTS = 64

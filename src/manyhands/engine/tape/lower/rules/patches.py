@@ -17,7 +17,7 @@ from manyhands.engine.tape.ir.sizes import get_hint
 from manyhands.engine.tape.lower.builder import Builder
 from manyhands.engine.tape.lower.rules.products import emit_product
 
-#: Measured on Skylake-SP: so many outputs pay for copying the inputs, and so many pixels for reordering the weights.
+#: Measured on Skylake-SP: `MIN_OUTPUTS` pay for copying the inputs, and `MIN_PIXELS` for reordering the weights.
 MIN_OUTPUTS, MIN_INPUTS, MIN_PIXELS = 256, 192, 384
 _CHANNELS_LAST = get_channels_last_order(4)
 

@@ -15,15 +15,15 @@ from manyhands.engine.tape.ir.instructions import Instruction, Kernel, ProgramBu
 from manyhands.engine.tape.ir.sizes import decide_equal, get_hint, minimum
 from manyhands.engine.tape.lower.builder import Builder, require
 
-#: With so many rows for each thread, it costs little that every thread packs all of the right operand.
+#: With this many rows for each thread, it costs little that every thread packs all of the right operand.
 MIN_ROWS_PER_THREAD = 128
-#: A right operand of up to so many elements stays in each core's cache.
+#: A right operand of up to this many elements stays in each core's cache.
 MAX_CACHED_ELEMENTS = 65_536
-#: Threads divide the depth only for a result of up to so many elements, since each needs a copy of it.
+#: Threads divide the depth only for a result of up to this many elements, since each needs a copy of it.
 MAX_PARTIAL_ELEMENTS = 262_144
 #: A shorter part of the depth does not pay for adding up its result.
 MIN_PART_DEPTH = 32
-#: A product with so few columns leaves most lanes idle. From this depth on, a copy of its result costs little.
+#: This many columns or fewer leave most lanes idle. From this depth on, a copy of the result costs little.
 MAX_NARROW_COLUMNS = 4
 MIN_NARROW_DEPTH = 256
 #: Positions among the arguments of ``matrix_product``.
@@ -66,7 +66,7 @@ def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | Non
 
 
 def _is_narrow(a: View, b: View) -> bool:
-    """Return whether a long sum has so few columns, along which the vectors lie, that it is faster transposed."""
+    """Return whether a long sum is faster transposed, since it has few columns, along which the vectors lie."""
     _, rows, depth, columns = map(get_hint, (*a.shape, b.shape[2]))
     return bool(a.stride[1] == 1 and 1 < columns <= min(rows // 4, MAX_NARROW_COLUMNS) and depth >= MIN_NARROW_DEPTH)
 

@@ -24,7 +24,7 @@ from manyhands.engine.tape.lower.origins import find_last_write
 LSTM_MODE = 2
 #: Where the tape is among the kernel's arguments.
 TAPE_ARGUMENT = 10
-#: Sequences of changing length are divided among threads as if they had at least so many steps.
+#: Sequences of changing length are divided among threads as if they had at least this many steps.
 MIN_PLANNED_STEPS = 32
 #: ``take_buffers`` in ``recurrent/stack.h`` pads each of three rows by less than two cache lines.
 MAX_ROW_PADDING = 96

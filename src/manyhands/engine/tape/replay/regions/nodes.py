@@ -39,7 +39,7 @@ from manyhands.engine.tape.replay.check import draw_seed
 from manyhands.engine.tape.replay.outputs import SECOND_BACKWARD
 from manyhands.engine.tape.replay.regions.programs import Memory
 from manyhands.engine.tape.replay.regions.recording import RegionRecording
-from manyhands.engine.tape.replay.regions.segments import GraphCutter, find_slice
+from manyhands.engine.tape.replay.regions.segments import GraphCutter, find_call_slice
 
 SECOND_ORDER = Reason("the backward pass of a region is differentiated or transformed")
 NO_GRADIENT = Reason("a custom autograd.Function gets zeros for a missing gradient", Cause.CUSTOM_FUNCTION)
@@ -142,7 +142,7 @@ class SegmentNodes:
         self._are_usual = w.make_table("are_usual", ["seeds"], self._plan_usual(w.argument(0)))
         transcript, segment = recording.transcript, self.segment
         self._earlier = [n for n in segment.inputs if n not in recording.given]
-        self._slice = find_slice(transcript, head, segment.outputs, self._earlier)
+        self._slice = find_call_slice(transcript, head, segment.outputs, self._earlier)
         self._has_function = any(isinstance(transcript.calls[n].func, PureFunction) for n in self._slice.positions)
         self._inputs = transcript.find_slots(SlotRole.INPUT) if is_recomputed else self._slice.inputs
         #: For each weight whose gradient may be added in place, what autograd gets instead. Unlike None, sparse zeros
@@ -295,7 +295,7 @@ class SegmentNodes:
         with recovery.leave_surroundings(), torch.enable_grad():
             values, _ = check.make_leaves(recording.transcript, given)
             # Earlier results are computed again while that is possible, since they may have been changed in place.
-            part = find_slice(recording.transcript, self._head, self.segment.outputs)
+            part = find_call_slice(recording.transcript, self._head, self.segment.outputs)
             if not part.inputs <= given.keys():
                 part = self._slice
                 values |= {n: saved.values.restore(anchors[n]) if saved.values else anchors[n] for n in self._earlier}

@@ -232,7 +232,7 @@ class RegionReplay(ProgramReplay):
         expected = self.torch_time.measure(lambda: self._play(tape.collect_given()), self.size)
         rough = expected.gradients if recording.rough_gradients or recording.parts.tail.positions else ()
         self._compare(self._try_hand_over(), expected, self._play, rough)
-        self._note_agreement()
+        self._note_passed_check()
 
     def _try_hand_over(self) -> comparison.StepResults:
         """Connect the results to aliases of the parameters and inputs, which no hook sees, and differentiate them."""

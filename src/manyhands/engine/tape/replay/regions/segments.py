@@ -106,7 +106,9 @@ class CallSlice(NamedTuple):
     inputs: set[int]
 
 
-def find_slice(transcript: Transcript, head: int, outputs: Collection[int], known: Collection[int] = ()) -> CallSlice:
+def find_call_slice(
+    transcript: Transcript, head: int, outputs: Collection[int], known: Collection[int] = ()
+) -> CallSlice:
     """Return what it takes to compute the ``outputs`` of the call at ``head``, given the ``known`` results."""
     slots = transcript.slots
     needed, bases, positions = set(outputs), set(outputs), set()

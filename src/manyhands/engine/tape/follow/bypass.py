@@ -5,21 +5,23 @@ from __future__ import annotations
 import threading
 import weakref
 
-from manyhands._internal.patching import resting_modules
+from manyhands._internal.patching import bypassed_modules
 from manyhands.engine.tape.follow import interception
 from manyhands.engine.tape.follow.step import FollowedStep
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.policy.backoff import TOO_SMALL
-from manyhands.engine.tape.policy.decisions import RETRY_FACTOR, TOO_DIVIDED
+from manyhands.engine.tape.policy.decisions import TOO_DIVIDED
 from manyhands.engine.tape.policy.ledger import TimeAccount
 from manyhands.engine.tape.policy.starts import StepStartRecord
 from manyhands.engine.tape.policy.store import ProgramStore
 
-#: A rest begins after this many steps in a row that were given up, if nothing native has gained between them.
+#: A bypass begins after this many steps in a row that were given up, if nothing native has gained between them.
 MAX_FAILED_STEPS = 64
+#: It lasts this many times the steps since anything was native.
+BYPASS_FACTOR = 8
 
 
-class Rest:
+class Bypass:
     """While it `is_active`, modules have no wrappers and torch's frequent calls no patches.
 
     The call of another model ends it. So does a count of backward passes, since the training may have changed.
@@ -52,7 +54,7 @@ class Rest:
             self._progress, self._first_step = progress, self._store.early.steps
             self._called.clear()
             self._starts.clear()
-        if step.native_calls or not step.is_hopeless:
+        if step.native_calls or not step.is_unprofitable:
             self._starts.clear()
             return
         self._starts.append(weakref.ref(step.first))
@@ -60,11 +62,11 @@ class Rest:
             self._charged_s = sum(statistics.torch_s.values())
         elif len(self._starts) >= MAX_FAILED_STEPS and step.reason:
             self._reason, self._thread_id = step.reason, step.thread_id
-            self._length = self._left = RETRY_FACTOR * (self._store.early.steps - self._first_step)
+            self._length = self._left = BYPASS_FACTOR * (self._store.early.steps - self._first_step)
             self._step_s = (sum(statistics.torch_s.values()) - self._charged_s) / MAX_FAILED_STEPS
             self._began_s, self.is_active = statistics.read_clock(), True
-            interception.resting.append(weakref.WeakMethod(self._count_pass))
-            resting_modules.update(key for key, model in self.models.copy().items() if model in self._called)
+            interception.bypasses.append(weakref.WeakMethod(self._count_pass))
+            bypassed_modules.update(key for key, model in self.models.copy().items() if model in self._called)
             self._unpatch()
 
     def note_call(self, module: int) -> None:
@@ -90,17 +92,17 @@ class Rest:
         """Note that the module with this `id` is gone."""
         self.models.pop(module, None)
         self._called.discard(module)
-        resting_modules.discard(module)
+        bypassed_modules.discard(module)
 
     def end(self) -> None:
         """Follow steps again."""
         if self.is_active:
             self._unpatch = weakref.finalize(self, interception.install_frequent().close)
-            resting_modules.difference_update(self.models.copy())
-            interception.resting[:] = [x for x in interception.resting if x() not in (None, self._count_pass)]
+            bypassed_modules.difference_update(self.models.copy())
+            interception.bypasses[:] = [x for x in interception.bypasses if x() not in (None, self._count_pass)]
             self.is_active = False
             for start in filter(None, (reference() for reference in self._starts)):
-                self._store.decisions.end_rest(start, (self._length - self._left) // MAX_FAILED_STEPS)
+                self._store.decisions.end_bypass(start, (self._length - self._left) // MAX_FAILED_STEPS)
         self._starts.clear()
 
     def close(self) -> None:
