@@ -188,10 +188,8 @@ class Executable:
 
     def plan_bind(self, program: Any, sizes: Any) -> WalkerRow:
         """Return the same for `bind`."""
-        is_bound = w.all_of(
-            w.equal(w.fields(program, Executable).sizes, sizes),
-            w.not_(w.is_(w.fields(program, Executable)._storage, None)),
-        )
+        own = w.fields(program, Executable)
+        is_bound = w.all_of(w.equal(own.sizes, sizes), w.not_(w.is_(own._storage, None)))
         return w.any_of(is_bound, w.call(Executable.bind, program, sizes))
 
     def plan_holder(self, buffer: ProgramBuffer) -> WalkerRow:
@@ -302,11 +300,8 @@ class Executable:
         """Return the row that does what `run` does. In this object's own tables, ``program`` has to give it."""
         program = program or self
         runs = [w.call(runnable, program) for runnable in self.parts[part]]
-        return (
-            w.do(w.when(w.fields(program, Executable)._is_stale, w.call(_load_relocation(), program)), *runs)
-            if runs
-            else w.do()
-        )
+        relocate = w.when(w.fields(program, Executable)._is_stale, w.call(_load_relocation(), program))
+        return w.do(relocate, *runs) if runs else w.do()
 
     # -- encoding --------------------------------------------------------------------------------------------------
 
@@ -404,12 +399,8 @@ def _load_move() -> Table:
 
 @functools.cache
 def _load_relocation() -> Table:
-    program = w.argument(0)
-    rows = (
-        w.run(w.fields(program, Executable)._relocation_address, 1, 0),
-        w.set_(w.fields(program, Executable)._is_stale, False),
-    )
-    return w.make_table("relocate", ["program"], *rows)
+    own = w.fields(w.argument(0), Executable)
+    return w.make_table("relocate", ["program"], w.run(own._relocation_address, 1, 0), w.set_(own._is_stale, False))
 
 
 def _reject_draws() -> None:

@@ -13,7 +13,16 @@ import torch
 
 from manyhands.engine.operators.bindings import library
 from manyhands.engine.tape.ir.instructions import Kernel, ProgramBuffer, View
-from manyhands.engine.tape.ir.maps import MAX_DIMS, OPERAND_DTYPES, REDUCTIONS, Access, Map, Pattern, may_overlap_itself
+from manyhands.engine.tape.ir.maps import (
+    MAX_DIMS,
+    OPERAND_DTYPES,
+    REDUCTIONS,
+    Access,
+    Map,
+    Pattern,
+    list_strides,
+    may_overlap_itself,
+)
 from manyhands.engine.tape.ir.shapes import count_threads, divide_evenly, divide_up, is_symbolic, round_up
 from manyhands.engine.tape.ir.sizes import get_hint, maximum
 
@@ -234,11 +243,7 @@ class _Encoder:
 @functools.lru_cache(maxsize=1024)
 def _compute_strides(pattern: Pattern, starts: Sequence[int]) -> tuple[int, ...]:
     """Return an access pattern's stride for each dim of a loop's iteration space, the outermost first."""
-    own = dict(pattern)
-    strides = [own[1]]
-    for inner, start in itertools.pairwise(starts):
-        strides.append(own[start] if start in own else strides[-1] * (start // inner))
-    return (*[0] * (MAX_DIMS - len(starts)), *reversed(strides))
+    return (*[0] * (MAX_DIMS - len(starts)), *list_strides(dict(pattern), starts))
 
 
 @functools.cache

@@ -10,12 +10,7 @@ from manyhands.engine.tape.compile.fusion import fuse_maps, merge_steps
 from manyhands.engine.tape.compile.map_encoding import encode
 from manyhands.engine.tape.ir import verifier
 from manyhands.engine.tape.ir.instructions import Instruction, Kernel, ProgramBuffer
-from manyhands.engine.tape.ir.maps import (
-    REDUCTIONS,
-    Access,
-    Copy,
-    Map,
-)
+from manyhands.engine.tape.ir.maps import REDUCTIONS, Access, Copy, Map
 
 
 def optimize(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int) -> list[Instruction]:
@@ -46,11 +41,6 @@ def remove_dead(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) ->
     return needed[::-1]
 
 
-def _is_whole(x: Access, size: int) -> bool:
-    """Return whether a loop of ``size`` elements passes through all of a float32 buffer, in order."""
-    return x.buffer.size_B == 4 * size and x == Access(x.buffer)
-
-
 def encode_maps(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int) -> list[Instruction]:
     """Replace each elementwise loop by its kernel call. Results that nothing reads later stay in registers."""
     read_later = set(kept)
@@ -79,7 +69,8 @@ def _offer_operands(instruction: Map, results: Collection[ProgramBuffer], dying:
     counts = collections.Counter([x.buffer for x in instruction.accesses])
 
     def is_whole(x: Access) -> bool:
-        return counts[x.buffer] == 1 and _is_whole(x, instruction.size)
+        """Return whether only this access passes through a float32 buffer, and through all of it in order."""
+        return counts[x.buffer] == 1 and x.buffer.size_B == 4 * instruction.size and x == Access(x.buffer)
 
     last_use = {x: time for time, step in enumerate(instruction.steps) for x in (*step.operands, step.target)}
     offers = [x for x in last_use if isinstance(x, Access) and x.buffer in dying and is_whole(x)]

@@ -27,10 +27,6 @@ class UnfollowableStep(UnrecordableStep):
     """Raised if ending a region before the present call would not help."""
 
 
-class RecordingStartedLate(UnfollowableStep):
-    """Raised for a step that could be recorded if its torch calls were intercepted from an earlier point."""
-
-
 class DroppedInputs(UnfollowableStep):
     """Raised for a step whose log would keep too many bytes of inputs alive."""
 

@@ -122,27 +122,22 @@ class _InputTables(NamedTuple):
 @functools.cache
 def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
     entry, x = w.argument(0), w.argument(1)
-    address, source, size_B = (
-        w.fields(entry, _Input).address,
-        w.fields(entry, _Input).source,
-        w.fields(entry, _Input).block_B,
-    )
-    keep_initial = w.when(
-        w.fields(entry, _Input).is_written, w.copy(w.fields(entry, _Input).initial_address, source, size_B)
-    )
-    is_small = w.fields(entry, _Input).is_small
+    own = w.fields(entry, _Input)
+    address, source, size_B = own.address, own.source, own.block_B
+    keep_initial = w.when(own.is_written, w.copy(own.initial_address, source, size_B))
+    is_small = own.is_small
     copy_small = w.do(w.copy(address, source, size_B), keep_initial)
     copy_in = w.do(
-        w.set_(w.fields(entry, _Input).version, w.call(version, x)),
-        w.set_(w.fields(entry, _Input).source, w.call(Tensor.data_ptr, x)),
+        w.set_(own.version, w.call(version, x)),
+        w.set_(own.source, w.call(Tensor.data_ptr, x)),
         w.choose(is_small, copy_small, w.call(_Input.copy_large, entry, x)),
     )
     is_unchanged = w.all_of(
-        w.equal(w.call(version, x), w.fields(entry, _Input).version),
+        w.equal(w.call(version, x), own.version),
         w.equal(w.call(Tensor.data_ptr, x), source),
         w.any_of(w.all_of(is_small, w.same_bytes(address, source, size_B)), w.call(_Input.equals, entry, x)),
     )
-    by_torch = w.call(copy_values_, w.fields(x, Tensor).data, w.fields(entry, _Input).copy)
+    by_torch = w.call(copy_values_, w.fields(x, Tensor).data, own.copy)
     rows = copy_in, is_unchanged, w.choose(size_B, w.copy(source, address, size_B), by_torch)
     tables = [*map(w.make_table, _InputTables._fields, [("input", "x")] * len(rows), rows), _plan_form_check()]
     return _InputTables(*tables)
@@ -217,6 +212,7 @@ class StepInputs:
 
     def plan_guards(self, new: Mapping[int, WalkerRow], current: Any, resized: Container[int]) -> Iterator[WalkerRow]:
         """Yield the guards that a call's ``new`` inputs fit their slots, beside those that ``current`` has bound."""
+        bound = w.fields(current, StepInputs)
         for number, x in new.items():
             if number in resized:
                 form = w.call(self.forms.get, number)
@@ -227,21 +223,16 @@ class StepInputs:
             entry, storage = self._inputs[number], _plan_storage_id(x)
             others = (y for other, y in new.items() if other != number)
             if entry.is_written:
-                shared = [
-                    w.contains(ids, storage)
-                    for ids in (w.fields(current, StepInputs).storages, self._parameter_storages)
-                ]
+                shared = w.contains(bound.storages, storage), w.contains(self._parameter_storages, storage)
                 yield w.none_of(*shared, *(w.equal(storage, _plan_storage_id(y)) for y in others))
                 if number in self._transcript.gaining_history:
                     yield w.all_of(w.is_(w.call(view_base, x), None), w.call(can_be_replaced, x))
                 continue
             if self._transcript.written:
-                yield w.not_(w.contains(w.fields(current, StepInputs).written_storages, storage))
+                yield w.not_(w.contains(bound.written_storages, storage))
             if entry.requires_grad:
                 yield w.is_(w.fields(x, Tensor).is_leaf, self._transcript.slots[number].value.is_leaf)
-                yield w.none_of(
-                    w.contains(w.fields(current, StepInputs).ids, w.call(id, x)), w.call(has_special_gradient, x)
-                )
+                yield w.none_of(w.contains(bound.ids, w.call(id, x)), w.call(has_special_gradient, x))
         if len(trained := [x for number, x in new.items() if self._inputs[number].requires_grad]) > 1:
             ids = w.local("ids")
             additions = [w.call(set.add, ids, w.call(id, x)) for x in trained]

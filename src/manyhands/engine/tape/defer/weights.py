@@ -30,6 +30,7 @@ from manyhands.engine.tape.defer.costs import BYTE_S, StepCost
 from manyhands.engine.tape.defer.recovery import Edit
 from manyhands.engine.tape.ir import memory
 from manyhands.engine.tape.ir.calls import CallEffect, SlotRole, Transcript
+from manyhands.engine.tape.ir.memory import measure_span_B
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 from manyhands.engine.tape.ir.switches import use_autocast
 
@@ -67,7 +68,7 @@ class _Exposure:
 
     def includes(self, start: int, size_B: int) -> bool:
         tensors = (x for reference in list(self.arrays.values()) if (x := reference()) is not None)
-        return self.is_permanent or any(-_measure_span_B(x) < x.data_ptr() - start < size_B for x in tensors)
+        return self.is_permanent or any(-measure_span_B(x) < x.data_ptr() - start < size_B for x in tensors)
 
 
 _exposures: weakref.WeakKeyDictionary[torch.UntypedStorage, _Exposure] = weakref.WeakKeyDictionary()
@@ -107,7 +108,7 @@ def note_export(x: Tensor) -> None:
 
 def is_exposed(parameter: Tensor, list_files: Callable[[], list[FileMapping]]) -> bool:
     """Return whether NumPy or another process can write to a parameter, given the files that are mapped."""
-    return _find_exposures([parameter], list_files)[0].includes(parameter.data_ptr(), _measure_span_B(parameter))
+    return _find_exposures([parameter], list_files)[0].includes(parameter.data_ptr(), measure_span_B(parameter))
 
 
 def find_costly_copy(transcript: Transcript, list_files: Callable[[], list[FileMapping]]) -> int | None:
@@ -136,10 +137,6 @@ def _find_exposures(parameters: Iterable[Tensor], list_files: Callable[[], list[
         if storage.is_shared():
             _exposures[storage].make_permanent()
     return [_exposures[storage] for storage in storages]
-
-
-def _measure_span_B(x: Tensor) -> int:
-    return memory.count_spanned_elements(x.shape, x.stride()) * x.element_size()
 
 
 def _get_layout(x: Tensor) -> object:
@@ -248,7 +245,7 @@ class StepWeights:
         states = [(x.is_permanent, dict(x.arrays)) for x in self._distinct_exposures]
         sizes_B = []
         for parameter, exposure in zip(self._watched.values(), self._exposures, strict=True):
-            span_B = _measure_span_B(parameter)
+            span_B = measure_span_B(parameter)
             sizes_B.append(
                 span_B if span_B <= MAX_COPIED_B or exposure.includes(parameter.data_ptr(), span_B) else SAMPLE_B
             )
@@ -306,8 +303,8 @@ class StepWeights:
         for (number, p), version, exposure in zip(self._watched.items(), self._versions, self._exposures, strict=True):
             copy = self._copies[number]
             is_counted = tensor_version(p) != version
-            is_changed = not memory.are_bytes_equal(p, copy, min(copy.nbytes(), _measure_span_B(p)))
-            is_copied = copy.nbytes() == _measure_span_B(p)
+            is_changed = not memory.are_bytes_equal(p, copy, min(copy.nbytes(), measure_span_B(p)))
+            is_copied = copy.nbytes() == measure_span_B(p)
             if number >= used_slots or not (is_changed or (is_counted and not is_copied)):
                 continue
             earlier = memory.view_storage(copy, p, 0) if is_copied else None

@@ -563,25 +563,19 @@ class Follower:
 
         ``follower`` is this object, whose thread walks the row with the lock, outside a step.
         """
-        thread_id, result = w.fields(follower, Follower).thread_id, w.local("result")
-        is_busy = (
-            w.fields(follower, Follower)._waiting,
-            w.fields(follower, Follower).is_stopped,
-            w.fields(follower, Follower)._has_lasting_autocast,
-            w.fields(follower, Follower)._open_block,
-            w.fields(follower, Follower).passing_thread,
-            w.fields(w.fields(follower, Follower).bypass).is_active,
-        )
+        own = w.fields(follower, Follower)
+        thread_id, result = own.thread_id, w.local("result")
+        is_busy = own._waiting, own.is_stopped, own._has_lasting_autocast, own._open_block, own.passing_thread
         is_free = w.all_of(
-            w.none_of(*is_busy, w.contains(interception.followers, thread_id)),
+            w.none_of(*is_busy, w.fields(own.bypass).is_active, w.contains(interception.followers, thread_id)),
             w.equal(w.call(get_backward_number), -1),
             w.call(_load_start_check(), surroundings.PLAIN),
         )
-        arguments = STORE, w.fields(follower, Follower).lock, self._computation, _STEP, surroundings.PLAIN
+        arguments = STORE, own.lock, self._computation, _STEP, surroundings.PLAIN
         return w.when(
-            w.all_of(is_free, guard, w.let(STORE, w.fields(follower, Follower).store), opening.is_due),
+            w.all_of(is_free, guard, w.let(STORE, own.store), opening.is_due),
             w.let(STEP, w.call(FollowedStep, *arguments)),
-            w.set_(w.fields(follower, Follower).step, STEP),
+            w.set_(own.step, STEP),
             w.put(interception.followers, thread_id, follower),
             opening.begin,
             w.let(result, first_calls),

@@ -43,14 +43,11 @@ class Expression:
     def __add__(self, other: Operand) -> Formula:
         return Formula("add", self, other)
 
-    def __radd__(self, other: Operand) -> Formula:
-        return Formula("add", self, other)
-
     def __mul__(self, other: Operand) -> Formula:
         return Formula("mul", self, other)
 
-    def __rmul__(self, other: Operand) -> Formula:
-        return Formula("mul", self, other)
+    __radd__ = __add__
+    __rmul__ = __mul__
 
     def __sub__(self, other: Operand) -> Formula:
         return Formula("sub", self, other)
@@ -242,6 +239,11 @@ class PauseInstruction(Instruction):
 @functools.lru_cache(maxsize=1024)
 def _sort_dims(stride: tuple[int, ...]) -> Sequence[int]:
     return sorted(range(len(stride)), key=lambda dim: -get_hint(stride[dim]))
+
+
+def list_forward(code: Iterable[Instruction]) -> list[Instruction]:
+    """Return the instructions before the first backward pass."""
+    return list(itertools.takewhile(lambda x: not (isinstance(x, PauseInstruction) and x.ends_forward), code))
 
 
 def get_buffers(items: Iterable[object]) -> set[ProgramBuffer]:

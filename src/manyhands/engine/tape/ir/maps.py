@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
 
@@ -251,6 +251,14 @@ def _find_pattern(shape: Sizes, stride: Sizes, space: Sizes, order: Sizes) -> Pa
                 pattern.append((start, strides[dim]))
             start *= space[dim]
     return tuple(pattern) or DENSE
+
+
+def list_strides(pattern: Mapping[int, int], starts: Sequence[int]) -> tuple[int, ...]:
+    """Return a pattern's strides for the finer dims with these ``starts``, the outermost first."""
+    strides = [pattern[1]]
+    for inner, start in itertools.pairwise(starts):
+        strides.append(pattern[start] if start in pattern else strides[-1] * (start // inner))
+    return tuple(reversed(strides))
 
 
 def count_slots(accesses: Collection[Access], steps: Iterable[Step]) -> int:

@@ -23,6 +23,11 @@ def count_spanned_elements(shape: Sequence[int], stride: Sequence[int]) -> int:
     return 0 if 0 in shape else 1 + sum((size - 1) * step for size, step in zip(shape, stride, strict=True))
 
 
+def measure_span_B(x: Tensor) -> int:
+    """Return the same in bytes."""
+    return count_spanned_elements(x.shape, x.stride()) * x.element_size()
+
+
 def measure_block_B(x: Tensor) -> int | None:
     """Return the bytes that ``x`` occupies, or None if there are gaps between its elements."""
     if x.is_contiguous():
@@ -48,8 +53,7 @@ def make_untracked_alias(x: Tensor) -> Tensor:
 def make_separate_alias(x: Tensor) -> Tensor:
     """Return a tensor with the memory of ``x`` in a storage that has nothing else, unlike a flat buffer."""
     start_B = int(x.storage_offset()) * x.element_size()
-    span_B = count_spanned_elements(x.shape, x.stride()) * x.element_size()
-    return view_storage(x.untyped_storage()[start_B : start_B + span_B], x, 0)
+    return view_storage(x.untyped_storage()[start_B : start_B + measure_span_B(x)], x, 0)
 
 
 def copy_with_strides(x: Tensor) -> Tensor:

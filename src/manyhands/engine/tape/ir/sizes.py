@@ -200,11 +200,8 @@ class _Number:
     def __mul__(self, other: Any) -> Any:
         return Real.of("*", self, other)
 
-    def __radd__(self, other: Any) -> Any:
-        return self.__add__(other)
-
-    def __rmul__(self, other: Any) -> Any:
-        return self.__mul__(other)
+    __radd__ = __add__
+    __rmul__ = __mul__
 
     def __neg__(self) -> Any:
         return self * -1

@@ -8,13 +8,15 @@ import inspect
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import torch
+
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engine.tape.ir import maps
 from manyhands.engine.tape.ir.instructions import Instruction, Kernel, Operand, UnsupportedOperator, View, get_buffers
 from manyhands.engine.tape.ir.shapes import count_threads
 from manyhands.engine.tape.ir.sizes import get_hint, maximum
+from manyhands.engine.tape.lower.dataflow import Dataflow
 from manyhands.engine.tape.lower.exactness import Exactness
-from manyhands.engine.tape.lower.origins import ValueOrigins
 
 #: A kernel gets two threads for each 4 µs of work: these numbers of elements moved, or of operations of a product.
 MIN_PARALLEL_ELEMENTS = 16_384
@@ -25,6 +27,11 @@ def require(condition: object) -> None:
     """Leave the operator that is being lowered to torch, unless ``condition`` holds."""
     if not condition:
         raise UnsupportedOperator
+
+
+def require_float32(*views: View | None) -> None:
+    """Do the same unless every view that is not None is float32."""
+    require(all(view is None or view.dtype is torch.float32 for view in views))
 
 
 def offer_memory(operand: View, out: View) -> None:
@@ -50,7 +57,8 @@ class Builder:
         self.threads = threads
         self.exactness = exactness or Exactness()
         self.code: list[Instruction] = []
-        self.origins = ValueOrigins()
+        #: The recorded instructions before the one that is being lowered.
+        self.flow = Dataflow()
         #: The formula of each normalization's output.
         self.normalized: dict[View, Operand] = {}
         #: The `TorchCall.live_rows` of the call that is being lowered.
@@ -61,11 +69,12 @@ class Builder:
         self.code += maps.build_assignment(out, formula)
         return out
 
-    def assign_sum(self, out: View, formula: Operand, *, over: View) -> View:
+    def assign_sum(self, out: View, formula: Operand, *, over: View, factor: float = 1.0, name: str = "sum") -> View:
         """Emit instructions that sum an elementwise formula down to the shape of ``out``, like `Tensor.sum_to_size`.
-        The formula has the shape and layout of ``over``.
+        The formula has the shape and layout of ``over``. The sum is multiplied by ``factor``, and
+        ``name="amax"`` takes the maximum instead.
         """
-        self.code += maps.build_sum(out, formula, over)
+        self.code += maps.build_sum(out, formula, over, factor=factor, name=name)
         return out
 
     def kernel(
@@ -107,6 +116,10 @@ class Builder:
         else:
             yield (dense := View.new(out.shape, order, out.dtype))
             self.assign(out, dense)
+
+    def find_last_write(self, x: View) -> Instruction | None:
+        """Return the last emitted instruction that writes to the buffer of ``x``."""
+        return next((instruction for instruction in reversed(self.code) if x.buffer in instruction.writes), None)
 
     def table(self, integers: Sequence[int]) -> View:
         """Return an int64 vector with these values, for a kernel to read."""

@@ -1,9 +1,13 @@
-"""Follows values through recorded instructions, in both directions."""
+"""Follows values through recorded instructions, in both directions.
+
+A lowering rule that fuses several operators reads the earlier operators' operands. Their own instructions are dropped
+later if nothing else needs them.
+"""
 
 from __future__ import annotations
 
 import collections
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 from manyhands._internal.torch_compat.operators import operator_name
@@ -16,20 +20,39 @@ from manyhands.engine.tape.ir.sizes import get_hint
 class Dataflow:
     """The instructions that read or write each buffer. The ``kept`` buffers are also read afterwards."""
 
-    def __init__(self, code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> None:
-        self.positions = {x: position for position, x in enumerate(code)}
+    def __init__(self, code: Sequence[Instruction] = (), kept: Collection[ProgramBuffer] = ()) -> None:
+        self.code: list[Instruction] = []
+        self.positions: dict[Instruction, int] = {}
         self._kept = kept
         self._users: dict[ProgramBuffer, list[Instruction]] = collections.defaultdict(list)
+        self._writers: dict[ProgramBuffer, list[Instruction]] = collections.defaultdict(list)
         for x in code:
-            for buffer in x.reads | x.writes:
-                self._users[buffer].append(x)
+            self.append(x)
 
-    def find_writer(self, x: Any, reader: Instruction) -> Instruction | None:
-        """Return the instruction that has last written to the buffer of a ``reader``'s argument."""
-        for user in reversed(self._users[x.buffer]) if isinstance(x, View) else ():
-            if x.buffer in user.writes and self.positions[user] < self.positions[reader]:
-                return user
+    def append(self, x: Instruction) -> None:
+        """Add the next instruction."""
+        self.positions[x] = len(self.code)
+        self.code.append(x)
+        for buffer in x.reads | x.writes:
+            self._users[buffer].append(x)
+        for buffer in x.writes:
+            self._writers[buffer].append(x)
+
+    def find_writer(self, x: Any, before: Instruction | None = None) -> Instruction | None:
+        """Return the last instruction that writes to the buffer of an argument, optionally ``before`` another."""
+        for writer in reversed(self._writers[x.buffer]) if isinstance(x, View) else ():
+            if before is None or self.positions[writer] < self.positions[before]:
+                return writer
         return None
+
+    def find_call(self, x: View, *names: str, before: Instruction | None = None) -> TorchCall | None:
+        """Return the call that last wrote this very view (optionally ``before`` an instruction) if its name is among
+        ``names`` and it has no half precision; otherwise None.
+        """
+        call = self.find_writer(x, before)
+        if not isinstance(call, TorchCall) or (name := operator_name(call.operator)) not in names or call.has_half:
+            return None
+        return call if x in (call.args[:1] if name.endswith("_") else call.results) else None
 
     def find_source(self, x: Any, reader: Instruction, *names: str) -> TorchCall | None:
         """Return the call that has last filled the buffer of a ``reader``'s argument, if it has one of these names."""
@@ -45,9 +68,14 @@ class Dataflow:
         named = (x for x in self._users[out.buffer] if isinstance(x, TorchCall) and get_name(x.operator) in names)
         return [x for x in named if self.find_source(out, x, name) is call]
 
+    def are_unchanged(self, views: Iterable[View | None], *, after: Instruction) -> bool:
+        """Return whether nothing writes to the buffers of ``views`` after an instruction."""
+        writers = filter(None, map(self.find_writer, views))
+        return all(self.positions[writer] <= self.positions[after] for writer in writers)
+
     def is_final(self, x: View, user: Instruction) -> bool:
-        """Return whether nothing writes to a view's buffer after one of its users."""
-        return all(self.positions[y] <= self.positions[user] for y in self._users[x.buffer] if x.buffer in y.writes)
+        """Return the same for one view and one of its users."""
+        return self.are_unchanged([x], after=user)
 
     def is_private(self, buffer: ProgramBuffer, owners: Collection[Instruction]) -> bool:
         """Return whether nothing but these instructions can see a buffer."""

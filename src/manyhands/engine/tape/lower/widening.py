@@ -6,7 +6,6 @@ memory than torch, and ties and overflows stay what they are. Loops over element
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -18,12 +17,12 @@ from manyhands.engine.operators.half_precision import HALF_DTYPES
 from manyhands.engine.tape.ir.deferrable import get_name
 from manyhands.engine.tape.ir.instructions import (
     Instruction,
-    PauseInstruction,
     ProgramBuffer,
     TorchCall,
     View,
     flatten,
     get_buffers,
+    list_forward,
 )
 from manyhands.engine.tape.lower import rules
 from manyhands.engine.tape.lower.rewriting import Rewriter, describe_argument, is_alike, make_call
@@ -100,7 +99,7 @@ def _share_casts(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -
 
 def _skip_backward_rounding(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
     """Keep the gradients that no script can see in float32. A scaler has to see the overflows of float16, though."""
-    forward = list(itertools.takewhile(lambda x: not (isinstance(x, PauseInstruction) and x.ends_forward), code))
+    forward = list_forward(code)
     backward = code[len(forward) :]
     fixed, written = set(kept).union(*(x.reads | x.writes for x in forward)), set[ProgramBuffer]()
     for x in backward:

@@ -36,13 +36,7 @@ from manyhands._internal.torch_compat.storages import storage_id, swap_storages
 from manyhands._internal.torch_compat.tensors import view_base
 from manyhands.engine.operators import half_precision
 from manyhands.engine.tape.defer import surroundings
-from manyhands.engine.tape.defer.bounds import (
-    DroppedInputs,
-    LargeInput,
-    RecordingStartedLate,
-    StepBounds,
-    UnfollowableStep,
-)
+from manyhands.engine.tape.defer.bounds import DroppedInputs, LargeInput, StepBounds, UnfollowableStep
 from manyhands.engine.tape.defer.costs import estimate_operator, measure_results_B
 from manyhands.engine.tape.defer.exports import CHANGED_RESULT
 from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, get_version, has_special_gradient, is_plain_input
@@ -333,7 +327,7 @@ class CallLog(EagerDispatchMode):
         )
         if func is torch.autograd.grad and self.transcript.has_history:
             # It may pass through an earlier graph, which cannot be played again.
-            raise (RecordingStartedLate if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
+            raise (UnfollowableStep if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
         return TranscriptCall(
             func,
             arguments,

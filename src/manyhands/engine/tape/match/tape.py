@@ -529,13 +529,11 @@ class Tape:
     def _plan_reset(self) -> Iterator[WalkerRow]:
         yield from (w.put(self.values, number, None) for number in self.inputs.copies)
         yield from (self.inputs.plan_reset(), self.weights.plan_reset())
-        yield w.when(
-            w.fields(w.fields(TAPE, Tape).exports).storages,
-            w.set_(w.fields(TAPE, Tape).exports, w.call(ExportedResults)),
-        )
-        yield w.set_(w.fields(TAPE, Tape).states, w.call(dict))
-        yield w.set_(w.fields(TAPE, Tape).position, 0)
-        yield w.set_(w.fields(TAPE, Tape).context, surroundings.PLAIN)
+        own = w.fields(TAPE, Tape)
+        yield w.when(w.fields(own.exports).storages, w.set_(own.exports, w.call(ExportedResults)))
+        yield w.set_(own.states, w.call(dict))
+        yield w.set_(own.position, 0)
+        yield w.set_(own.context, surroundings.PLAIN)
 
 
 _CONTEXT, _CHECK_CALL = w.fields(TAPE, Tape).context, w.call(Tape._check_call, TAPE)

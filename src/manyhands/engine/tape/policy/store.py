@@ -169,15 +169,10 @@ class ProgramStore:
         """Return whether `find_replay` would simply return this program, and the row that counts as `find_start`."""
         is_first = start.replays, w.is_(w.item(start.replays, 0), replay)
         is_large = w.call(operator.gt, w.fields(replay.tape.program).arena_B, MAX_IDLE_ARENA_B)
-        trims = w.all_of(
-            w.fields(store, ProgramStore)._has_released_arena,
-            w.any_of(w.is_(w.fields(store, ProgramStore).newest, replay), is_large),
-        )
-        count = (
-            w.add(w.fields(start).hits, 1),
-            w.set_(w.fields(start).generation, w.fields(store, ProgramStore)._generation),
-        )
-        return w.all_of(*is_first, w.not_(trims), w.call(replay.fits, replay)), w.do(*count)
+        own = w.fields(store, ProgramStore)
+        trims = w.all_of(own._has_released_arena, w.any_of(w.is_(own.newest, replay), is_large))
+        count = w.do(w.add(w.fields(start).hits, 1), w.set_(w.fields(start).generation, own._generation))
+        return w.all_of(*is_first, w.not_(trims), w.call(replay.fits, replay)), count
 
     def find_replay(self, start: StepStartRecord) -> ProgramReplay | None:
         """Return the last used program that is current, after dropping outdated ones."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
+
+from torch import Tensor
 
 from manyhands._internal.comparison import StepResults
 from manyhands.engine.tape.compile.passes import optimize
@@ -13,6 +15,7 @@ from manyhands.engine.tape.ir.instructions import Instruction, ProgramBuffer, To
 from manyhands.engine.tape.lower.builder import Builder
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.match.variation import Symbols
+from manyhands.engine.tape.replay.check import find_discontinuous
 from manyhands.engine.tape.replay.playback import Playback
 
 
@@ -51,6 +54,31 @@ class RecordedCode:
         self._movable = list(dict.fromkeys(movable))
         for buffer in self._movable:
             buffer.storage = None
+
+    def _end_playback(
+        self,
+        tape: Tape,
+        playback: Playback,
+        gradients: Mapping[Any, Tensor],
+        *,
+        kept: Iterable[int],
+        outputs: Iterable[int],
+    ) -> dict[Any, View]:
+        """Note what a check needs, with the values of the ``kept`` slots; return the views of the ``gradients``."""
+        recorder = playback.recorder
+        sources = {key: recorder.view_of(x) for key, x in gradients.items()}
+        playback.finish()
+        sources = {key: recorder.simplify(view) for key, view in sources.items()}
+        self.outcome = StepResults(
+            {n: recorder.unwrap(playback.values[n]) for n in kept}
+            | {n: tape.inputs.copies[n].clone() for n in tape.transcript.written},
+            {key: recorder.unwrap(x) for key, x in gradients.items()},
+        )
+        self.outputs = {n: playback.views[n] for n in outputs}
+        jumps = find_discontinuous(recorder.code)
+        self.rough_values = {n for n, view in self.outputs.items() if view.buffer in jumps}
+        self.rough_gradients = {key for key, view in sources.items() if view.buffer in jumps}
+        return sources
 
     def _copy_for(self, tape: Tape) -> Self:
         bound, self.outcome = copy.copy(self), None

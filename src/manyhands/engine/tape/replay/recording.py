@@ -5,7 +5,6 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from manyhands._internal.comparison import StepResults
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.program import NativeProgram
 from manyhands.engine.tape.defer.bounds import NeedsCut
@@ -17,7 +16,7 @@ from manyhands.engine.tape.ir.reasons import UnrecordableStep
 from manyhands.engine.tape.lower.builder import Builder
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.match.variation import Symbols
-from manyhands.engine.tape.replay.check import differentiate, find_discontinuous
+from manyhands.engine.tape.replay.check import differentiate
 from manyhands.engine.tape.replay.code import RecordedCode
 from manyhands.engine.tape.replay.factors import GradientFactors, GradientSlice, find_gradient_slice
 from manyhands.engine.tape.replay.gradients import GradientBuffers, find_factor_listener, is_awaited_early
@@ -65,24 +64,14 @@ class Recording(RecordedCode):
         forward_buffers = {buffer for instruction in recorder.code for buffer in instruction.writes}
         with saved.hooks(), recorder:
             gradients = differentiate([loss], leaves, [factor.view(loss.shape)], retain=keeps_graph)
-        sources = {n: recorder.view_of(x) for n, x in gradients.items()}
-        playback.finish()
-        sources = {n: recorder.simplify(view) for n, view in sources.items()}
+        outputs = [n for n in self.history.outputs if not transcript.is_alias(n)]
+        sources = self._end_playback(tape, playback, gradients, kept=transcript.kept, outputs=outputs)
         #: The factor of the loss.
         self.factor = factor.numpy()
         #: The loss of the recorded step, if it ``keeps_graph``; its saved values are those of the program's last run.
         self.root = loss if keeps_graph else None
-        self.outcome = StepResults(
-            {n: recorder.unwrap(playback.values[n]) for n in transcript.kept}
-            | {n: tape.inputs.copies[n].clone() for n in transcript.written},
-            {n: recorder.unwrap(x) for n, x in gradients.items()},
-        )
         #: The forms of the outputs at backward.
         self.forms = {n: playback.find_form(n) for n in self.history.outputs}
-        self.outputs = {n: playback.views[n] for n in self.history.outputs if not transcript.is_alias(n)}
-        jumps = find_discontinuous(recorder.code)
-        self.rough_values = {n for n, view in self.outputs.items() if view.buffer in jumps}
-        self.rough_gradients = {n for n, view in sources.items() if view.buffer in jumps}
         parameters = transcript.find_slots(SlotRole.PARAMETER)
         targets = {n: grad_buffers.find(tape.values[n]) for n in parameters if n in sources}
         #: Where the program leaves the gradient of each input, by slot.

@@ -155,16 +155,13 @@ class ProgramReplay(abc.ABC):
     def _plan_usual(self, replay: WalkerRow, context: Any) -> Iterator[WalkerRow]:
         """Yield the guards that the last call is next, and needs no decision or check. ``replay`` is this object."""
         tape = self.tape
+        own = w.fields(replay, ProgramReplay)
         yield w.equal(w.fields(tape).position, len(tape.calls) - 1)
         yield from plan_settings(tape.transcript.calls[-1:])
         yield w.none_of(w.call(function_mode_count), w.call(surroundings.load_obstacle_check(), context))
-        yield w.call(
-            operator.lt,
-            w.call(operator.add, w.fields(replay, ProgramReplay).uses, 1),
-            w.fields(replay, ProgramReplay)._next_check,
-        )
+        yield w.call(operator.lt, w.call(operator.add, own.uses, 1), own._next_check)
         if tape.program.sizes:
-            yield w.contains(w.list_of(None, tape.sizes), w.fields(replay, ProgramReplay)._only_checked_sizes)
+            yield w.contains(w.list_of(None, tape.sizes), own._only_checked_sizes)
         yield w.call(tape.placeholders.are_dropped)
 
     def _collect_values(self, real: Mapping[int, Tensor]) -> dict[Any, Tensor]:

@@ -89,7 +89,7 @@ class FlagBuilder:
             strides = {own: theirs for _, own, theirs in dims if own}
             starts = _sort_starts([*strides, *(start for start, _ in flags.pattern)])
             values = _divide(flags, starts, count_elements(out))
-            places = _list_steps({1: 0} | strides, starts)
+            places = maps.list_strides({1: 0} | strides, starts)
             shape = (*values.shape, *(n for n, own, _ in dims if not own))
             values = values.restride(shape, (*values.stride, *[0] * (len(shape) - len(starts))))
             x = x.restride(shape, (*places, *(theirs for _, own, theirs in dims if not own)))
@@ -115,7 +115,7 @@ class FlagBuilder:
             values = compact(values.restride(*zip(*dims_of_values, strict=True)))
             if merged:
                 any_of = View.new([*values.shape[: len(cuts)], *[1] * len(merged)])
-                self.builder.code += maps.build_sum(any_of, values, values, name="amax")
+                self.builder.assign_sum(any_of, values, over=values, name="amax")
                 values = any_of.restride(any_of.shape[: len(cuts)], any_of.stride[: len(cuts)])
         if any(cut.size != cut.extent for cut in cuts):
             part = whole = View.new([cut.extent if cut.step or cut.size != cut.extent else 1 for cut in cuts])
@@ -149,19 +149,11 @@ def _sort_starts(starts: Iterable[int]) -> list[int]:
     return ordered
 
 
-def _list_steps(pattern: dict[int, int], starts: Sequence[int]) -> tuple[int, ...]:
-    """Return a pattern's strides for finer dims, the outermost first."""
-    steps = [pattern[1]]
-    for inner, start in itertools.pairwise(starts):
-        steps.append(pattern[start] if start in pattern else steps[-1] * (start // inner))
-    return tuple(reversed(steps))
-
-
 def _divide(flags: RowFlags, starts: Sequence[int], size: int) -> View:
     """Return the flag of each element of a buffer, whose dims have these strides."""
     require(is_multiple(size, starts[-1]))
     shape = [outer // inner for inner, outer in itertools.pairwise([*starts, size])]
-    return View(flags.array, 0, tuple(reversed(shape)), _list_steps(dict(flags.pattern), starts))
+    return View(flags.array, 0, tuple(reversed(shape)), maps.list_strides(dict(flags.pattern), starts))
 
 
 def _make_flags(values: View, strides: Sequence[int]) -> RowFlags:

@@ -23,13 +23,13 @@ from manyhands.engine.tape.ir.deferrable import get_name
 from manyhands.engine.tape.ir.instructions import (
     Formula,
     Instruction,
-    PauseInstruction,
     ProgramBuffer,
     TorchCall,
     UnsupportedOperator,
     View,
     flatten,
     get_buffers,
+    list_forward,
 )
 from manyhands.engine.tape.ir.sizes import get_hint
 from manyhands.engine.tape.lower.builder import require, takes_arguments
@@ -50,7 +50,7 @@ def mark_live_rows(
 
     The backward pass has to be autograd's own. ``leaves`` are the parameters and inputs that it differentiates by.
     """
-    forward = list(itertools.takewhile(lambda x: not (isinstance(x, PauseInstruction) and x.ends_forward), code))
+    forward = list_forward(code)
     if not any(map(_is_large_product, forward)):
         return list(code)
     backward = code[len(forward) :]

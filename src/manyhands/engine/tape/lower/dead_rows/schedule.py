@@ -6,7 +6,7 @@ import collections
 import itertools
 from collections.abc import Collection, Sequence
 
-from manyhands.engine.tape.ir.instructions import Instruction, PauseInstruction, ProgramBuffer
+from manyhands.engine.tape.ir.instructions import Instruction, PauseInstruction, ProgramBuffer, list_forward
 from manyhands.engine.tape.ir.reasons import UnrecordableStep
 
 
@@ -15,7 +15,7 @@ def wait_for_flags(code: Sequence[Instruction], flags: Collection[ProgramBuffer]
 
     Whatever reads one of the ``flags`` gets its final values, wherever those are written.
     """
-    forward = list(itertools.takewhile(lambda x: not (isinstance(x, PauseInstruction) and x.ends_forward), code))
+    forward = list_forward(code)
     while isinstance(forward[-1], PauseInstruction):
         forward.pop()
     sources, order = _find_sources(forward, flags), dict[int, None]()

@@ -79,7 +79,7 @@ def lower(code: Iterable[Instruction], builder: Builder) -> None:
             builder.code.append(instruction)
         for emitted in builder.code[done:] if instruction.has_effect else ():
             emitted.has_effect = isinstance(emitted, Kernel | TorchCall)  # loops and copies neither draw nor fail
-        builder.origins.append(instruction)
+        builder.flow.append(instruction)
 
 
 def _find_rules(operator: Any, count: int, *keywords: str, has_half: bool) -> list[Callable[..., object]]:

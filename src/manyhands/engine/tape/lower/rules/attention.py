@@ -11,8 +11,7 @@ from manyhands.engine.tape.ir.attention import AttentionCall
 from manyhands.engine.tape.ir.instructions import View
 from manyhands.engine.tape.ir.shapes import can_broadcast
 from manyhands.engine.tape.ir.sizes import get_hint, minimum
-from manyhands.engine.tape.lower.builder import Builder, require
-from manyhands.engine.tape.lower.rules.rows import require_float32
+from manyhands.engine.tape.lower.builder import Builder, require, require_float32
 
 #: The tensors of ``Attention`` in ``kernels/attention.cpp``, in its order.
 TENSORS = (

@@ -8,8 +8,7 @@ from typing import Any
 import torch
 
 from manyhands.engine.tape.ir.instructions import View
-from manyhands.engine.tape.lower.builder import Builder, require
-from manyhands.engine.tape.lower.rules.rows import require_float32
+from manyhands.engine.tape.lower.builder import Builder, require, require_float32
 
 #: Torch's numbers for two modes.
 MODE_SUM, MODE_MEAN = 0, 1

@@ -10,6 +10,7 @@ import enum
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import torch
 
@@ -31,6 +32,17 @@ CHANNELS_LAST = get_channels_last_order(4)
 MIN_INTERLEAVED_CHANNELS = 8
 #: A changing batch size is often first seen in a short last batch. Kernels are chosen for at least this many images.
 MIN_PLANNED_BATCH = 8
+
+
+class ConvOptions(NamedTuple):
+    """The arguments that ``aten.convolution`` and its backward operator have after their tensors."""
+
+    stride: Sequence[int]
+    padding: Sequence[int]
+    dilation: Sequence[int]
+    transposed: bool
+    output_padding: Sequence[int]
+    groups: int
 
 
 class _Guard(enum.IntEnum):
@@ -93,10 +105,8 @@ def _to_images(views: Sequence[View | None]) -> list[View]:
     return [view.unsqueeze(2) if len(view.shape) == 3 else view for view in present]
 
 
-def _to_pairs(
-    ndim: int, stride: Sequence[int], padding: Sequence[int], dilation: Sequence[int]
-) -> list[tuple[int, int]]:
-    settings = (stride, 1), (padding, 0), (dilation, 1)
+def _to_pairs(ndim: int, options: ConvOptions) -> list[tuple[int, int]]:
+    settings = (options.stride, 1), (options.padding, 0), (options.dilation, 1)
     return [(neutral if ndim == 3 else values[0], values[-1]) for values, neutral in settings]
 
 
@@ -253,24 +263,16 @@ def _emit_weight_gradient(builder: Builder, layer: _ConvGeometry, *, x: View, gr
 
 
 def lower_convolution(
-    builder: Builder,
-    results: Sequence[View],
-    x: View,
-    weight: View,
-    bias: View | None,
-    stride: Sequence[int],
-    padding: Sequence[int],
-    dilation: Sequence[int],
-    transposed: bool,
-    output_padding: Sequence[int],
-    groups: int,
+    builder: Builder, results: Sequence[View], x: View, weight: View, bias: View | None, *args: Any
 ) -> None:
     """Lower ``aten.convolution``."""
     require(bias is None or (bias.dtype is torch.float32 and len(bias.shape) == 1))
-    settings = _to_pairs(len(x.shape), stride, padding, dilation)
+    options = ConvOptions(*args)
+    settings = _to_pairs(len(x.shape), options)
     x, weight, y = _to_images([x, weight, results[0]])
-    layer = _ConvGeometry.of(y if transposed else x, weight, x if transposed else y, settings=settings, groups=groups)
-    which = ConvPass.INPUT_GRADIENT if transposed else ConvPass.FORWARD
+    inputs, outputs = (y, x) if options.transposed else (x, y)
+    layer = _ConvGeometry.of(inputs, weight, outputs, settings=settings, groups=options.groups)
+    which = ConvPass.INPUT_GRADIENT if options.transposed else ConvPass.FORWARD
     visible, normalized = builder.exactness
     guard = _Guard.TIES if y.buffer in visible else None if y.buffer in normalized else _Guard.ZEROS
     _emit_images(builder, layer, which, source=x, weight=weight, out=y, guard=guard, bias=bias)
@@ -278,13 +280,13 @@ def lower_convolution(
 
 def _lower_clone(builder: Builder, results: Sequence[View], x: View, *, memory_format: object = None) -> None:
     """Lower the clone of a causal convolution's truncated output by computing only the outputs that remain."""
-    call = builder.origins.find_writer(x) if len(x.shape) == 3 else None
+    call = builder.flow.find_writer(x) if len(x.shape) == 3 else None
     if not isinstance(call, TorchCall) or operator_name(call.operator) != "convolution":
         raise UnsupportedOperator
-    _, _, _, _, _, _, transposed, _, _ = call.args
+    transposed = ConvOptions(*call.args[3:]).transposed
     whole = call.results[0]
     require(not transposed and len(whole.shape) == 3 and is_at_most(x.shape[2] + 1, whole.shape[2]))
-    require(x == whole.narrow(2, 0, x.shape[2]) and builder.origins.are_unchanged(call.args[:3], after=call))
+    require(x == whole.narrow(2, 0, x.shape[2]) and builder.flow.are_unchanged(call.args[:3], after=call))
     lower_convolution(builder, results, *call.args)
 
 
@@ -293,47 +295,44 @@ def _drop_trailing_zeros(builder: Builder, gradient: View) -> View:
     accept fewer outputs than the layer has.
     """
     call = None
-    while call := builder.origins.find(gradient, "slice_backward", before=call):
+    while call := builder.flow.find_call(gradient, "slice_backward", before=call):
         part, _, _, start, _, step = call.args
         is_prefix = start == 0 and step == 1 and part.size and part.shape[:2] == gradient.shape[:2]
-        if not is_prefix or not builder.origins.are_unchanged([part], after=call):
+        if not is_prefix or not builder.flow.are_unchanged([part], after=call):
             break
         gradient = part
     return gradient
 
 
+def read_backward_arguments(
+    results: Sequence[View | None], args: Sequence[Any]
+) -> tuple[ConvOptions, list[View | None]]:
+    """Return the options of ``aten.convolution_backward``, and its results without those that were not asked for."""
+    _bias_sizes, *options, output_mask = args
+    wanted = [out if is_wanted else None for out, is_wanted in zip(results, output_mask, strict=True)]
+    return ConvOptions(*options), wanted
+
+
 def lower_convolution_backward(
-    builder: Builder,
-    results: Sequence[View | None],
-    gradient: View,
-    x: View,
-    weight: View,
-    bias_sizes: Sequence[int] | None,
-    stride: Sequence[int],
-    padding: Sequence[int],
-    dilation: Sequence[int],
-    transposed: bool,
-    output_padding: Sequence[int],
-    groups: int,
-    output_mask: Sequence[bool],
+    builder: Builder, results: Sequence[View | None], gradient: View, x: View, weight: View, *args: Any
 ) -> None:
-    """Lower ``aten.convolution_backward``, which returns some gradients that were not asked for."""
-    of_x, of_weight, of_bias = (out if is_wanted else None for out, is_wanted in zip(results, output_mask, strict=True))
-    settings = _to_pairs(len(x.shape), stride, padding, dilation)
-    if not transposed:
+    """Lower ``aten.convolution_backward``."""
+    options, (of_x, of_weight, of_bias) = read_backward_arguments(results, args)
+    settings = _to_pairs(len(x.shape), options)
+    if not options.transposed:
         gradient = _drop_trailing_zeros(builder, gradient)
     gradient, x, weight = _to_images([gradient, x, weight])
     if not _has_channels_last(gradient):
         gradient = builder.dense(gradient, CHANNELS_LAST)
-    inputs, outputs = (gradient, x) if transposed else (x, gradient)
-    layer = _ConvGeometry.of(inputs, weight, outputs, settings=settings, groups=groups)
+    inputs, outputs = (gradient, x) if options.transposed else (x, gradient)
+    layer = _ConvGeometry.of(inputs, weight, outputs, settings=settings, groups=options.groups)
     if of_bias is not None:
         builder.assign_sum(of_bias.unsqueeze(0, 2, 3), gradient, over=gradient)
     # The inputs' gradient comes last, since the next instruction reads it.
     for out in _to_images([of_weight]):
         _emit_weight_gradient(builder, layer, x=inputs, gradient=outputs, out=out)
     for out in _to_images([of_x]):
-        which = ConvPass.FORWARD if transposed else ConvPass.INPUT_GRADIENT
+        which = ConvPass.FORWARD if options.transposed else ConvPass.INPUT_GRADIENT
         guard = _Guard.ZEROS if out.buffer in builder.exactness.visible else None
         _emit_images(builder, layer, which, source=gradient, weight=weight, out=out, guard=guard)
 

@@ -86,11 +86,11 @@ def _look_up_elements(table: View, dim: int, index: View) -> Lookup:
 
 def _skip_repetition(builder: Builder, index: View) -> View:
     """Return an index that ``repeat`` has made as the view that ``expand`` would, so that whole rows are moved."""
-    call = builder.origins.find(index, "repeat")
+    call = builder.flow.find_call(index, "repeat")
     if call is None or len((source := call.args[0]).shape) != len(index.shape):
         return index
     is_expansion = all(1 in pair for pair in zip(source.shape, call.args[1], strict=True))
-    return source if is_expansion and builder.origins.are_unchanged([source], after=call) else index
+    return source if is_expansion and builder.flow.are_unchanged([source], after=call) else index
 
 
 def _describe(builder: Builder, lookup: Lookup, values: View, order: Sequence[int]) -> tuple[list[View | None], int]:
@@ -149,13 +149,7 @@ def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | f
 
 
 def _lower_embedding(
-    builder: Builder,
-    results: Sequence[View],
-    weight: View,
-    indices: View,
-    padding_idx: int = -1,
-    scale_grad_by_freq: bool = False,
-    sparse: bool = False,
+    builder: Builder, results: Sequence[View], weight: View, indices: View, *_of_gradient: Any
 ) -> None:
     _emit_take(builder, results[0], _look_up_slices(weight, [indices]))
 
@@ -186,11 +180,11 @@ def has_few_rows(gradient: View, indices: View, num_weights: int, padding_idx: i
 def _add_embedding_gradient(builder: Builder, results: Sequence[View], total: View, term: Any) -> None:
     """Lower ``total += term`` without computing the rows of the term that are zero. It rounds as that would."""
     require(results[0] is total and isinstance(term, View) and term.shape == total.shape)
-    call = builder.origins.find(term, "embedding_dense_backward")
+    call = builder.flow.find_call(term, "embedding_dense_backward")
     if call is None or not has_few_rows(*call.args):
         raise UnsupportedOperator
     gradient, indices, _, padding_idx, _ = call.args
-    require(builder.origins.are_unchanged([gradient, indices], after=call))
+    require(builder.flow.are_unchanged([gradient, indices], after=call))
     lookup = _look_up_slices(total, [indices])
     earlier, added = View.new(lookup.shape), View.new(lookup.shape)
     _emit_take(builder, earlier, lookup)

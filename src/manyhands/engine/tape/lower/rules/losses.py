@@ -11,10 +11,8 @@ from manyhands.engine.tape.ir.instructions import View
 from manyhands.engine.tape.ir.shapes import count_threads, is_same_shape
 from manyhands.engine.tape.ir.sizes import get_hint, minimum
 from manyhands.engine.tape.lower.builder import MIN_PARALLEL_ELEMENTS, Builder, offer_memory, require
+from manyhands.engine.tape.lower.rules.reductions import NONE, SUM
 
-#: Torch's numbers for two reductions.
-REDUCTION_NONE = 0
-REDUCTION_SUM = 2
 #: Shorter rows are faster in the softmax's own kernel, which takes several at once.
 MIN_FUSED_CLASSES = 64
 
@@ -26,7 +24,7 @@ def _describe_samples(
     require(scores.dtype == loss.dtype == torch.float32 and target.dtype == torch.int64)
     if len(scores.shape) == 1:  # a single sample has a total weight even without a reduction
         scores = scores.unsqueeze(0)
-        reduction = REDUCTION_SUM if reduction == REDUCTION_NONE else reduction
+        reduction = SUM if reduction == NONE else reduction
     batch, classes, *plane = scores.shape
     require(is_same_shape(target.shape or (1,), (batch, *plane)))
     strides = [(scores.stride[0], *scores.stride[2:]), target.stride, loss.stride]
@@ -61,7 +59,7 @@ def _lower_nll_loss_backward(
 ) -> None:
     (out,) = results
     samples = _describe_samples(builder, out, target, gradient, reduction=reduction, ignored=ignored)
-    require(is_same_shape(gradient.shape, target.shape if reduction == REDUCTION_NONE else ()))
+    require(is_same_shape(gradient.shape, target.shape if reduction == NONE else ()))
     weight = weight and builder.dense(weight)
     builder.assign(out, 0.0)
     builder.kernel("nll_loss_backward", samples, out, target, weight, gradient, total_weight, writes=results)
@@ -72,13 +70,13 @@ def _lower_cross_entropy_backward(
 ) -> None:
     """Lower the backward of a log-softmax together with that of the negative log-likelihood behind it."""
     require(is_enabled("cross_entropy"))
-    (out,), call = results, builder.origins.find(dy, "nll_loss_backward")
+    (out,), call = results, builder.flow.find_call(dy, "nll_loss_backward")
     require(call is not None and len(y.shape) == 2 and dim % 2 == 1 and get_hint(y.shape[1]) >= MIN_FUSED_CLASSES)
     assert call is not None
     gradient, _, target, weight, reduction, ignored, total_weight = call.args
     require(y.dtype is torch.float32 and y.is_dense() and out.is_dense())
-    require(is_same_shape(gradient.shape, target.shape if reduction == REDUCTION_NONE else ()))
-    require(builder.origins.are_unchanged([gradient, target, weight, total_weight], after=call))
+    require(is_same_shape(gradient.shape, target.shape if reduction == NONE else ()))
+    require(builder.flow.are_unchanged([gradient, target, weight, total_weight], after=call))
     samples = _describe_samples(builder, out, target, gradient, reduction=reduction, ignored=ignored)
     weight = weight and builder.dense(weight)
     builder.kernel("cross_entropy_backward", samples, y, target, weight, gradient, total_weight, out, writes=results)

@@ -19,8 +19,8 @@ from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engine.tape.ir.instructions import Formula, Operand, UnsupportedOperator, View, get_channels_last_order
 from manyhands.engine.tape.ir.shapes import is_same_shape, round_up
 from manyhands.engine.tape.ir.sizes import get_hint
-from manyhands.engine.tape.lower.builder import Builder, require
-from manyhands.engine.tape.lower.origins import ValueOrigins
+from manyhands.engine.tape.lower.builder import Builder, require, require_float32
+from manyhands.engine.tape.lower.dataflow import Dataflow
 from manyhands.engine.tape.lower.rules.elementwise import ARITHMETIC, sqrt
 
 #: ``Sums`` in ``kernels/normalization.cpp`` pads the channels to a multiple of this.
@@ -38,10 +38,6 @@ class Clamp(NamedTuple):
     bias: View | None = None
     low: float = math.nan
     high: float = math.nan
-
-
-def _require_floats(*views: View | None) -> None:
-    require(all(view is None or view.dtype == torch.float32 for view in views))
 
 
 def _broadcast_over_channels(vector: View, x: View) -> View:
@@ -83,7 +79,7 @@ def _lower_batch_norm(
     momentum: float,
     eps: float,
 ) -> None:
-    _require_floats(x, weight, bias, running_mean, running_variance)
+    require_float32(x, weight, bias, running_mean, running_variance)
     y, mean, scale = results
     channels = x.shape[1]
     rows = x.size // channels
@@ -123,34 +119,34 @@ def _lower_activation_backward(
     name: str, builder: Builder, results: Sequence[View], gradient: View, y: View, *args: Any, **kwargs: Any
 ) -> None:
     """Compute a normalization's output again from its input, which its backward pass reads anyway."""
-    copy = builder.origins.find(y, "clone")  # autograd's, if the activation is in place
+    copy = builder.flow.find_call(y, "clone")  # autograd's, if the activation is in place
     y = copy.args[0] if copy else y
-    call = builder.origins.find(y, "native_batch_norm", "native_group_norm", before=copy)
+    call = builder.flow.find_call(y, "native_batch_norm", "native_group_norm", before=copy)
     if call is None or y not in builder.normalized or not is_enabled("norm_activation"):
         raise UnsupportedOperator
-    require(get_hint(y.size) >= MIN_UNCACHED_ELEMENTS and builder.origins.are_unchanged(call.args[:1], after=call))
-    _require_floats(gradient, results[0])
+    require(get_hint(y.size) >= MIN_UNCACHED_ELEMENTS and builder.flow.are_unchanged(call.args[:1], after=call))
+    require_float32(gradient, results[0])
     builder.assign(results[0], ARITHMETIC[name](gradient, builder.normalized[y], *args, **kwargs))
 
 
-def _find_clamp(origins: ValueOrigins, gradient: View, x: View, mean: View) -> Clamp | None:
+def _find_clamp(flow: Dataflow, gradient: View, x: View, mean: View) -> Clamp | None:
     """Return the ReLU or hardtanh through which ``gradient`` has just come, if it directly follows this BatchNorm."""
-    forward = origins.find(mean, "native_batch_norm")
-    backward = origins.find(gradient, "threshold_backward", "hardtanh_backward")
+    forward = flow.find_call(mean, "native_batch_norm")
+    backward = flow.find_call(gradient, "threshold_backward", "hardtanh_backward")
     if forward is None or backward is None or forward.args[0] != x:
         return None
     incoming, value, *limits = backward.args
     reader = backward
     if operator_name(backward.operator) == "threshold_backward":
         limits.append(math.nan)
-        step = origins.find(value, "relu", "relu_", before=backward) if limits[0] == 0 else None
+        step = flow.find_call(value, "relu", "relu_", before=backward) if limits[0] == 0 else None
     else:
-        step = origins.find(value, "clone", before=backward)  # autograd's copy, if the activation is in place
+        step = flow.find_call(value, "clone", before=backward)  # autograd's copy, if the activation is in place
     if step is not None:
         value, reader = step.args[0], step
-    is_direct = value == forward.results[0] and origins.find(value, "native_batch_norm", before=reader) is forward
-    is_unchanged = origins.are_unchanged(forward.args[:3], after=forward)
-    if not (is_direct and is_unchanged and origins.are_unchanged([incoming], after=backward)):
+    is_direct = value == forward.results[0] and flow.find_call(value, "native_batch_norm", before=reader) is forward
+    is_unchanged = flow.are_unchanged(forward.args[:3], after=forward)
+    if not (is_direct and is_unchanged and flow.are_unchanged([incoming], after=backward)):
         return None
     is_alike = is_same_shape(incoming.shape, x.shape) and incoming.dtype == x.dtype and _has_channels_last(incoming)
     return Clamp(incoming, forward.args[2], *map(float, limits)) if is_alike and not math.isnan(limits[0]) else None
@@ -178,14 +174,14 @@ def _lower_batch_norm_backward(
     eps: float,
     output_mask: Sequence[bool],
 ) -> None:
-    _require_floats(gradient, x, weight, running_mean, running_variance)
+    require_float32(gradient, x, weight, running_mean, running_variance)
     dx, dweight, dbias = results
     channels = x.shape[1]
     rows = x.size // channels
     order = get_channels_last_order(len(x.shape))
     if training and _has_channels_last(x):
         require(mean.is_dense() and scale.is_dense())
-        clamp = _find_clamp(builder.origins, gradient, x, mean) or Clamp(builder.dense(gradient, order))
+        clamp = _find_clamp(builder.flow, gradient, x, mean) or Clamp(builder.dense(gradient, order))
         affine = [vector and builder.dense(vector) for vector in (weight, clamp.bias)]
         dense = dx if dx is None or dx.is_dense(order) else View.new(x.shape, order)
         outputs = [dense, dweight, dbias, _new_sums(builder, channels)]
@@ -240,7 +236,7 @@ def _lower_group_norm(
     groups: int,
     eps: float,
 ) -> None:
-    _require_floats(x, weight, bias)
+    require_float32(x, weight, bias)
     require(x.shape[:2] == (batch, channels))
     plane = len(x.shape) - 2
     mean, scale = (_append_dims(result, 1) for result in results[1:])
@@ -277,7 +273,7 @@ def _lower_group_norm_backward(
     groups: int,
     output_mask: Sequence[bool],
 ) -> None:
-    _require_floats(gradient, x, mean, scale, weight)
+    require_float32(gradient, x, mean, scale, weight)
     require(x.shape[:2] == (batch, channels) and is_same_shape(gradient.shape, x.shape))
     dx, dweight, dbias = results
     plane = len(x.shape) - 2

@@ -34,7 +34,7 @@ def pays(problem: ConvProblem, which: ConvPass) -> bool:
 
 def _suits(axis: ConvAxis) -> bool:
     is_small = axis.stride > 1 and axis.kernel <= 3 and axis.dilation == 1
-    return is_small and all(_find_outputs(axis, tap) for tap in range(axis.kernel))
+    return is_small and all(find_outputs(axis, tap) for tap in range(axis.kernel))
 
 
 def emit_pass(
@@ -73,9 +73,9 @@ def _to_filters(weight: View) -> View:
     return weight.restride((weight.shape[0], length), (length, 1))
 
 
-def _find_outputs(axis: ConvAxis, tap: int) -> range:
+def find_outputs(axis: ConvAxis, tap: int) -> range:
     """Return the outputs for which a tap is not in the padding."""
-    shift = axis.padding - tap
+    shift = axis.padding - tap * axis.dilation
     return range(max(0, -(-shift // axis.stride)), min(axis.output, (axis.input - 1 + shift) // axis.stride + 1))
 
 
@@ -84,7 +84,7 @@ def _iter_taps(problem: ConvProblem, x: View, patches: View) -> Iterator[tuple[V
     for number, taps in enumerate(itertools.product(range(problem.y.kernel), range(problem.x.kernel))):
         pixels, columns, margins = x, patches.narrow(1, number * x.shape[1], x.shape[1]), list[View]()
         for dim, axis, tap in zip((2, 3), (problem.y, problem.x), taps, strict=True):
-            inside = _find_outputs(axis, tap)
+            inside = find_outputs(axis, tap)
             margins += columns.narrow(dim, 0, inside.start), columns.narrow(dim, inside.stop, axis.output - inside.stop)
             columns = columns.narrow(dim, inside.start, len(inside))
             pixels = pixels.narrow(dim, inside.start * axis.stride + tap - axis.padding, len(inside), axis.stride)

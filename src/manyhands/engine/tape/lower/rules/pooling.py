@@ -20,7 +20,6 @@ from manyhands.engine.tape.ir.instructions import Kernel, UnsupportedOperator, V
 from manyhands.engine.tape.ir.shapes import is_at_most, is_symbolic
 from manyhands.engine.tape.ir.sizes import get_hint
 from manyhands.engine.tape.lower.builder import Builder, require
-from manyhands.engine.tape.lower.origins import find_last_write
 from manyhands.engine.tape.lower.rules import elementwise
 
 ORDER = get_channels_last_order(4)
@@ -229,8 +228,8 @@ def _resample_backward(
 
 def _lower_max_pool(describe: DescribeAxis, builder: Builder, results: Sequence[View], x: View, *options: Any) -> None:
     floor = -torch.inf
-    relu = builder.origins.find(x, "relu")
-    if relu is not None and builder.origins.are_unchanged(relu.args[:1], after=relu):
+    relu = builder.flow.find_call(x, "relu")
+    if relu is not None and builder.flow.are_unchanged(relu.args[:1], after=relu):
         x = relu.args[0]
         floor = 0.0
     x, y, indices = map(_as_images, (x, *results))
@@ -249,8 +248,8 @@ def _lower_max_pool_backward(
     builder: Builder, results: Sequence[View], gradient: View, x: View, *arguments: Any
 ) -> None:
     indices = arguments[-1]
-    forward = builder.origins.find(indices, *MAX_POOLS)
-    widening = find_last_write(builder.code, indices)
+    forward = builder.flow.find_call(indices, *MAX_POOLS)
+    widening = builder.find_last_write(indices)
     if forward is None or not isinstance(widening, Kernel):
         raise UnsupportedOperator
     dx, gradient = _as_images(results[0]), _as_images(gradient)
@@ -268,14 +267,14 @@ def _lower_threshold_backward(
     """Lower the backward of a ReLU followed by max pooling by masking the gradient before it is unpooled. This is valid
     because the selected inputs equal the pooled values.
     """
-    origins = builder.origins
-    backward = origins.find(gradient, *(f"{name}_backward" for name in MAX_POOLS))
-    forward = backward and origins.find(backward.args[-1], *MAX_POOLS)
+    flow = builder.flow
+    backward = flow.find_call(gradient, *(f"{name}_backward" for name in MAX_POOLS))
+    forward = backward and flow.find_call(backward.args[-1], *MAX_POOLS)
     if backward is None or forward is None:
         raise UnsupportedOperator
     incoming, pooled = backward.args[0], forward.results[0]
     require(forward.args[0] == x and x.shape == gradient.shape and x.dtype == torch.float32)
-    require(origins.are_unchanged([x, pooled], after=forward) and origins.are_unchanged([incoming], after=backward))
+    require(flow.are_unchanged([x, pooled], after=forward) and flow.are_unchanged([incoming], after=backward))
     masked = View.new(pooled.shape, pooled.order)
     elementwise.RULES["threshold_backward"](builder, [masked], incoming, pooled, threshold)
     _lower_max_pool_backward(builder, results, masked, *backward.args[1:])

@@ -18,7 +18,6 @@ from manyhands.engine.tape.ir.reasons import UnrecordableStep
 from manyhands.engine.tape.ir.shapes import count_threads, divide_up, is_same_shape, is_symbolic
 from manyhands.engine.tape.ir.sizes import get_hint, maximum, minimum
 from manyhands.engine.tape.lower.builder import MIN_PARALLEL_FLOPS, Builder, require
-from manyhands.engine.tape.lower.origins import find_last_write
 
 #: oneDNN's number for this kind of layer.
 LSTM_MODE = 2
@@ -121,8 +120,8 @@ def _lower_lstm_layer(builder: Builder, results: Sequence[Any], *arguments: Any)
 def _lower_lstm_layer_backward(builder: Builder, results: Sequence[View], *arguments: Any) -> None:
     x, *parameters = arguments[:5]
     y, _, _, dy, dh, dc, reverse, _, hidden, _, has_biases, *_, workspace = arguments[7:]
-    require(workspace.buffer.storage is None and find_last_write(builder.code, workspace) is None)
-    forward = find_last_write(builder.code, y)
+    require(workspace.buffer.storage is None and builder.find_last_write(workspace) is None)
+    forward = builder.find_last_write(y)
     try:
         if not isinstance(forward, Kernel) or forward.name != "lstm_layer":
             raise UnsupportedOperator

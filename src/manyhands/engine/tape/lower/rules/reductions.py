@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 
-from manyhands.engine.tape.ir import maps
 from manyhands.engine.tape.ir.instructions import Formula, Operand, View
 from manyhands.engine.tape.ir.shapes import is_at_most, is_same_shape
 from manyhands.engine.tape.lower.builder import Builder, require
@@ -49,13 +48,8 @@ def _keep_dims(out: View, x: View, dims: Dims) -> View:
     return out.unsqueeze(*(dim % len(x.shape) for dim in dims))
 
 
-def _reduce(builder: Builder, out: View, terms: Operand, x: View, *, factor: float = 1, name: str = "sum") -> View:
-    builder.code += maps.build_sum(out, terms, x, factor=factor, name=name)
-    return out
-
-
 def _reduce_to_new(builder: Builder, like: View, terms: Operand, x: View, **options: Any) -> View:
-    return _reduce(builder, View.new(like.shape, x.order), terms, x, **options)
+    return builder.assign_sum(View.new(like.shape, x.order), terms, over=x, **options)
 
 
 def _lower_sum(
@@ -65,14 +59,14 @@ def _lower_sum(
     if x.dtype == torch.bool and out.dtype == torch.int64 and is_at_most(x.size, MAX_EXACT_COUNT):
         builder.assign(out, _reduce_to_new(builder, out, x, x))
     else:
-        _reduce(builder, out, x, x)
+        builder.assign_sum(out, x, over=x)
 
 
 def _lower_mean(
     builder: Builder, results: Sequence[View], x: View, dims: Dims = None, _keep: bool = False, *, dtype: Any = None
 ) -> None:
     require(x.size)
-    _reduce(builder, _keep_dims(results[0], x, dims), x, x, factor=results[0].size / x.size)
+    builder.assign_sum(_keep_dims(results[0], x, dims), x, over=x, factor=results[0].size / x.size)
 
 
 def _lower_variance(
@@ -95,17 +89,17 @@ def _lower_variance(
     rest = _reduce_to_new(builder, out, x - rough, x, factor=1 / count)
     mean = _keep_dims(results[1], x, dims) if len(results) > 1 else rough
     deviation = x - builder.assign(mean, where(equal(rest, rest), rough + rest, rough))
-    _reduce(builder, out, deviation * deviation, x, factor=1 / (count - correction))
+    builder.assign_sum(out, deviation * deviation, over=x, factor=1 / (count - correction))
     if is_deviation:
         builder.assign(out, sqrt(out))
 
 
 def _lower_amax(builder: Builder, results: Sequence[View], x: View, dims: Dims = None, _keep: bool = False) -> None:
-    _reduce(builder, _keep_dims(results[0], x, dims), x, x, name="amax")
+    builder.assign_sum(_keep_dims(results[0], x, dims), x, over=x, name="amax")
 
 
 def _lower_amin(builder: Builder, results: Sequence[View], x: View, dims: Dims = None, _keep: bool = False) -> None:
-    _reduce(builder, _keep_dims(results[0], x, dims), -x, x, factor=-1, name="amax")
+    builder.assign_sum(_keep_dims(results[0], x, dims), -x, over=x, factor=-1, name="amax")
 
 
 def _lower_any(
@@ -131,9 +125,9 @@ def _lower_norm(
     require(isinstance(order, int | float) and order > 0)
     out = _keep_dims(results[0], x, dims)
     if order == math.inf or out.size == x.size:  # the norm of one number does not overflow
-        _reduce(builder, out, absolute(x), x, name="amax")
+        builder.assign_sum(out, absolute(x), over=x, name="amax")
         return
-    _reduce(builder, out, x * x if order == 2 else power(absolute(x), order), x)
+    builder.assign_sum(out, x * x if order == 2 else power(absolute(x), order), over=x)
     if order != 1:
         builder.assign(out, power(out, 1 / order))
 
@@ -151,7 +145,7 @@ def _assign_loss(builder: Builder, out: View, terms: Operand, reduction: int, x:
     if reduction == NONE:
         builder.assign(out, terms)
     else:
-        _reduce(builder, out, terms, x, factor=_weigh_term(x, reduction))
+        builder.assign_sum(out, terms, over=x, factor=_weigh_term(x, reduction))
 
 
 def _weigh_term(x: View, reduction: int) -> float:
@@ -205,7 +199,7 @@ def _lower_binary_cross_entropy(
     require(is_same_shape(p.shape, y.shape))
     # Torch raises an error for anything but probabilities.
     violations = not_equal(clamp(p, 0, 1), p) + not_equal(clamp(y, 0, 1), y)
-    count = _reduce(builder, View.new(()), violations, p)
+    count = builder.assign_sum(View.new(()), violations, over=p)
     terms = (y - 1) * maximum(log1p(-p), MIN_LOGARITHM) - y * maximum(log(p), MIN_LOGARITHM)
     _assign_loss(builder, results[0], scale(terms, weight or 1), reduction, p, y, weight)
     builder.kernel("check_zero", count, writes=[])

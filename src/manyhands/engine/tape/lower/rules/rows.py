@@ -12,7 +12,7 @@ import torch
 
 from manyhands.engine.tape.ir.instructions import View
 from manyhands.engine.tape.ir.shapes import is_same_shape, round_up
-from manyhands.engine.tape.lower.builder import Builder, offer_memory, require
+from manyhands.engine.tape.lower.builder import Builder, offer_memory, require, require_float32
 
 #: A multiple of every build's vector width.
 CACHE_LINE_FLOATS = 16
@@ -24,11 +24,6 @@ class Softmax(enum.IntEnum):
     PLAIN = 0
     SAFE = 1
     LOG = 2
-
-
-def require_float32(*views: View | None) -> None:
-    """Raise `UnsupportedOperator`, leaving the operator to torch, unless every view that is not None is float32."""
-    require(all(view is None or view.dtype is torch.float32 for view in views))
 
 
 def _emit_softmax(builder: Builder, name: str, out: View, inputs: Sequence[View], *, dim: int, kind: Softmax) -> None:

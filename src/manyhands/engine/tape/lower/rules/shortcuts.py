@@ -13,7 +13,7 @@ from manyhands.engine.tape.ir.instructions import Formula, Instruction, TorchCal
 from manyhands.engine.tape.ir.shapes import is_symbolic
 from manyhands.engine.tape.ir.sizes import get_hint
 from manyhands.engine.tape.lower.builder import Builder, require
-from manyhands.engine.tape.lower.origins import ValueOrigins
+from manyhands.engine.tape.lower.dataflow import Dataflow
 from manyhands.engine.tape.lower.rules.copies import SliceGradient, find_select_patch, find_slice_patch
 
 #: Smaller gradients are added as they are.
@@ -22,22 +22,22 @@ MAX_PATCHES = 4
 
 
 def _find_patches(
-    origins: ValueOrigins, x: object, before: Instruction | None = None, limit: int = MAX_PATCHES
+    flow: Dataflow, x: object, before: Instruction | None = None, limit: int = MAX_PATCHES
 ) -> list[SliceGradient]:
     """Return the slice gradients whose sum is ``x``; raise `UnsupportedOperator` if it is no such sum."""
-    call = origins.find(x, "add", "select_backward", "slice_backward", before=before) if isinstance(x, View) else None
+    call = flow.find_call(x, "add", "select_backward", "slice_backward", before=before) if isinstance(x, View) else None
     if call is None or call.kwargs or limit < 1:
         raise UnsupportedOperator
     name = operator_name(call.operator)
     if name == "add":
         a, b = call.args[:2]
         require(len(call.args) == 2 and isinstance(a, View) and isinstance(b, View) and a.shape == b.shape)
-        last = _find_patches(origins, b, call, limit - 1)
-        return _find_patches(origins, a, call, limit - len(last)) + last
+        last = _find_patches(flow, b, call, limit - 1)
+        return _find_patches(flow, a, call, limit - len(last)) + last
     patch = (find_select_patch if name == "select_backward" else find_slice_patch)(*call.args)
     require(not is_symbolic(patch.start, patch.length, patch.step))
     require(patch.length and patch.values.dtype == torch.float32)
-    require(origins.are_unchanged([patch.values], after=call))
+    require(flow.are_unchanged([patch.values], after=call))
     return [patch]
 
 
@@ -46,8 +46,8 @@ def _add_patches(builder: Builder, results: Sequence[View], a: Any, b: Any) -> N
     require(is_enabled("slice_gradients"))
     out = results[0]
     require(isinstance(b, View) and out is not a and get_hint(out.size) >= MIN_PATCHED_ELEMENTS)
-    patches = _find_patches(builder.origins, b, limit=MAX_PATCHES - 1)
-    patches += _find_patches(builder.origins, a, limit=MAX_PATCHES - len(patches))
+    patches = _find_patches(builder.flow, b, limit=MAX_PATCHES - 1)
+    patches += _find_patches(builder.flow, a, limit=MAX_PATCHES - len(patches))
     require(a.shape == b.shape and all(patch.dim == patches[0].dim for patch in patches))
     indices = [patch.start + i * patch.step for patch in patches for i in range(patch.length)]
     require(len(set(indices)) == len(indices))
@@ -62,16 +62,16 @@ class _Dropout(NamedTuple):
     factor: float
 
 
-def _find_dropout(origins: ValueOrigins, x: View, noise: View) -> _Dropout:
+def _find_dropout(flow: Dataflow, x: View, noise: View) -> _Dropout:
     """Find the recorded dropout that multiplied ``x`` by ``noise``; return its output and scale factor."""
-    scaling = origins.find(noise, "div_")
-    if scaling is None or scaling.kwargs or not origins.find(noise, "bernoulli_", before=scaling):
+    scaling = flow.find_call(noise, "div_")
+    if scaling is None or scaling.kwargs or not flow.find_call(noise, "bernoulli_", before=scaling):
         raise UnsupportedOperator
     kept_fraction = scaling.args[1]
     require(isinstance(kept_fraction, float) and 0 < kept_fraction <= 1)
-    for call in origins.list_after(scaling):
+    for call in flow.code[flow.positions[scaling] + 1 :]:
         if isinstance(call, TorchCall) and call.args == [x, noise] and operator_name(call.operator) == "mul":
-            require(call.results[0].shape == x.shape and origins.are_unchanged([x, call.results[0]], after=call))
+            require(call.results[0].shape == x.shape and flow.are_unchanged([x, call.results[0]], after=call))
             return _Dropout(call.results[0], 1 / kept_fraction)
     raise UnsupportedOperator
 
@@ -83,13 +83,13 @@ def _differentiate_relu_and_dropout(
     the gradient pass. Neither the ReLU's output nor the mask is kept.
     """
     require(is_enabled("relu_dropout"))
-    product = builder.origins.find(gradient, "mul")
+    product = builder.flow.find_call(gradient, "mul")
     if product is None or threshold != 0 or not all(isinstance(factor, View) for factor in product.args):
         raise UnsupportedOperator
     incoming, noise = product.args
     require(incoming.dtype == x.dtype == noise.dtype == torch.float32)
-    require(builder.origins.are_unchanged([incoming, noise], after=product))
-    dropout = _find_dropout(builder.origins, x, noise)
+    require(builder.flow.are_unchanged([incoming, noise], after=product))
+    dropout = _find_dropout(builder.flow, x, noise)
     builder.assign(results[0], Formula("relu_backward", incoming * dropout.factor, dropout.result, 0))
 
 

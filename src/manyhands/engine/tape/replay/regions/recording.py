@@ -11,7 +11,6 @@ from typing import Any
 
 from torch import Tensor
 
-from manyhands._internal.comparison import StepResults
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.defer.bounds import NeedsCut
 from manyhands.engine.tape.ir.calls import END_OF_CHECKPOINT, SlotRole, Transcript, iter_slots
@@ -30,7 +29,7 @@ from manyhands.engine.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engine.tape.ir.sizes import get_hint
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.match.variation import Symbols
-from manyhands.engine.tape.replay.check import draw_seed, find_discontinuous
+from manyhands.engine.tape.replay.check import draw_seed
 from manyhands.engine.tape.replay.code import RecordedCode
 from manyhands.engine.tape.replay.playback import Playback
 from manyhands.engine.tape.replay.regions.programs import BackwardProgram, ForwardProgram
@@ -65,22 +64,11 @@ class RegionRecording(RecordedCode):
         self.has_hooks = tape.context.hooks is not None
         self.find_gradient = tape.context.find_gradient
         seeds, gradients = self._play_backward(playback, cutter)
-        sources = {key: recorder.view_of(x) for key, x in gradients.items()}
-        playback.finish()
-        _check_shapes(transcript, playback.views, recorder.code[forward_length:])
-        sources = {key: recorder.simplify(view) for key, view in sources.items()}
         # The key of a gradient is the head of its segment, and its slot.
-        self.outcome = StepResults(
-            {n: recorder.unwrap(playback.values[n]) for n in parts.bases}
-            | {n: tape.inputs.copies[n].clone() for n in transcript.written},
-            {key: recorder.unwrap(x) for key, x in gradients.items()},
-        )
-        self.outputs = {n: playback.views[n] for n in parts.bases}
+        sources = self._end_playback(tape, playback, gradients, kept=parts.bases, outputs=parts.bases)
+        _check_shapes(transcript, playback.views, recorder.code[forward_length:])
         #: The views of the parameters, inputs and numbers.
         self.given = {n: view for n, view in playback.views.items() if transcript.slots[n].role is not SlotRole.RESULT}
-        jumps = find_discontinuous(recorder.code)
-        self.rough_values = {n for n, view in self.outputs.items() if view.buffer in jumps}
-        self.rough_gradients = {key for key, view in sources.items() if view.buffer in jumps}
         self._seeds = {number: recorder.simplify(view) for number, view in seeds.items()}
         self._sources = sources
         kept = get_buffers([*self.outputs.values(), *sources.values()])

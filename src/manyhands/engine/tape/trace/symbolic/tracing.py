@@ -17,14 +17,16 @@ from manyhands._internal.torch_compat.tensors import DISABLED_TORCH_FUNCTION, ma
 from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.engine.tape.ir.deferrable import get_name, is_view
 from manyhands.engine.tape.ir.instructions import TorchCall, View, flatten
+from manyhands.engine.tape.ir.memory import count_spanned_elements
 from manyhands.engine.tape.ir.reasons import Cause, UnrecordableStep, match_step_errors
+from manyhands.engine.tape.ir.shapes import is_symbolic
 from manyhands.engine.tape.ir.sizes import MIN_SYMBOL, Size, SizeSpace, decide_equal, find_last_symbol, get_hint
 from manyhands.engine.tape.trace.recorder import DETACH, AtenRecorder, find_changed_arguments
 from manyhands.engine.tape.trace.symbolic import layers, shapes, views
 from manyhands.engine.tape.trace.symbolic.functions import REPLACEMENTS
 from manyhands.engine.tape.trace.symbolic.matmul import use_symbolic_matmul
 from manyhands.engine.tape.trace.symbolic.nodes import SYMBOLIC_TYPES, from_torch, to_torch
-from manyhands.engine.tape.trace.symbolic.views import Shape, UnderivableShape, expect, match, measure_span
+from manyhands.engine.tape.trace.symbolic.views import Shape, UnderivableShape, expect, match
 
 RULES = views.RULES | shapes.RULES | layers.RULES
 _CPU = torch.device("cpu")
@@ -79,7 +81,7 @@ class SymbolicRecorder(AtenRecorder):
         x = self.unwrap(x)
         view = self.simplify(View(self.view_of(x).buffer, 0, self._guard_dims(shape), tuple(stride), x.dtype))
         assert _describes(view, x)
-        if type(span := measure_span(view.shape, view.stride)) is Size:
+        if is_symbolic(span := count_spanned_elements(view.shape, view.stride)):
             view.buffer.size_B = span * x.dtype.itemsize
         return self._attach(x, view)
 
@@ -321,7 +323,7 @@ def _guard_overlaps(target: View, operands: list[Any]) -> None:
     for x in operands:
         is_alias = type(x) is View and x.buffer is target.buffer and x != target
         pairs = (x, target), (target, x)
-        if is_alias and all(a.offset < b.offset + measure_span(b.shape, b.stride) for a, b in pairs):
+        if is_alias and all(a.offset < b.offset + count_spanned_elements(b.shape, b.stride) for a, b in pairs):
             for a, b in zip((x.offset, *x.stride), (target.offset, *target.stride), strict=False):
                 decide_equal(a, b)
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from manyhands.engine.tape.ir.instructions import View
+from manyhands.engine.tape.ir.memory import count_spanned_elements
 from manyhands.engine.tape.ir.sizes import decide_equal, get_hint
 
 Shape = Sequence[Any]
@@ -37,11 +38,6 @@ def splice(shape: Shape, dim: int, *sizes: Any) -> tuple[Any, ...]:
     return (*shape[:dim], *sizes, *shape[dim + 1 :])
 
 
-def measure_span(shape: Shape, stride: Shape) -> Any:
-    """Return the number of elements from the first of a view to its last."""
-    return 1 + sum((size - 1) * step for size, step in zip(shape, stride, strict=True)) if all(shape) else 0
-
-
 def index_rules(groups: dict[str, Callable[..., Any]]) -> dict[str, Callable[..., Any]]:
     """Return a table with one entry for each of the names in a key."""
     return {name: rule for names, rule in groups.items() for name in names.split()}
@@ -49,10 +45,6 @@ def index_rules(groups: dict[str, Callable[..., Any]]) -> dict[str, Callable[...
 
 def _restride(x: View, shape: Iterable[Any], stride: Iterable[Any], shift: Any = 0) -> View:
     return View(x.buffer, x.offset + shift, tuple(shape), tuple(stride), x.dtype)
-
-
-def _take_dims(x: View, dims: Sequence[int]) -> View:
-    return _restride(x, [x.shape[d] for d in dims], [x.stride[d] for d in dims])
 
 
 def _view(x: View, shape: Shape, *_: Any) -> View:
@@ -94,7 +86,7 @@ def _unsqueeze(x: View, dim: int) -> View:
 def _squeeze(x: View, dims: Any = None) -> View:
     ndim = len(x.shape)
     dims = range(ndim) if dims is None else [dims] if isinstance(dims, int) else dims
-    return _take_dims(x, [d for d in range(ndim) if x.shape[d] != 1 or (d not in dims and d - ndim not in dims)])
+    return x.permute(*[d for d in range(ndim) if x.shape[d] != 1 or (d not in dims and d - ndim not in dims)])
 
 
 def _expand(x: View, sizes: Shape, *_: Any) -> View:
@@ -117,7 +109,7 @@ def _expand(x: View, sizes: Shape, *_: Any) -> View:
 def _transpose(x: View, a: int = 0, b: int = -1) -> View:
     if dims := list(range(len(x.shape))):
         dims[a], dims[b] = dims[b], dims[a]
-    return _take_dims(x, dims)
+    return x.permute(*dims)
 
 
 def _clamp_index(index: Any, lowest: Any, size: Any) -> Any:
@@ -160,7 +152,7 @@ def take_diagonal(x: View, offset: int, a: int, b: int) -> View:
     """Return a diagonal, and guard which side ends it."""
     if offset < 0:
         return take_diagonal(x, -offset, b, a)
-    rest = _take_dims(x, [d for d in range(len(x.shape)) if not {d, d - len(x.shape)} & {a, b}])
+    rest = x.permute(*[d for d in range(len(x.shape)) if not {d, d - len(x.shape)} & {a, b}])
     size = min(x.shape[a], x.shape[b] - offset)
     expect(size > 0)
     return _restride(x, (*rest.shape, size), (*rest.stride, x.stride[a] + x.stride[b]), offset * x.stride[b])
@@ -178,7 +170,7 @@ def unfold(x: View, dim: int, size: int, step: int) -> View:
 def _as_strided(x: View, shape: Shape, stride: Shape, offset: Any) -> View:
     offset = x.offset if offset is None else offset
     expect(all(n >= 0 for n in (offset, *stride)))
-    expect((offset + measure_span(shape, stride)) * x.dtype.itemsize <= x.buffer.size_B)
+    expect((offset + count_spanned_elements(shape, stride)) * x.dtype.itemsize <= x.buffer.size_B)
     return _restride(x, shape, stride, offset - x.offset)
 
 
@@ -189,7 +181,7 @@ RULES = index_rules({
     "squeeze": _squeeze,
     "expand": _expand,
     "t transpose": _transpose,
-    "permute": _take_dims,
+    "permute": lambda x, dims: x.permute(*dims),
     "slice": take_slice,
     "select": select,
     "unbind": lambda x, dim: [select(x, dim, index) for index in range(x.shape[dim])],
