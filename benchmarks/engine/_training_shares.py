@@ -17,7 +17,7 @@ from benchmarks.harness.stopwatch import read_clock
 
 INTERVAL_S = 0.002
 #: The engine's functions, by file and name, below which it prepares or checks programs.
-PREPARING = {("progress", "run_logged"), ("progress", "_record"), ("tape", "recover"), ("steps", "_compare")}
+PREPARING = {("endings", "run_logged"), ("endings", "_record"), ("tape", "recover"), ("steps", "_compare")}
 PREPARING |= {("steps", "_compute_by_torch"), ("replay", "_run_segments")}
 #: Those whose own time is that of native kernels.
 KERNELS = {

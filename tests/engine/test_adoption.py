@@ -25,7 +25,6 @@ from manyhands.engine.operators.bindings import walker
 from manyhands.engine.operators.bindings.kernels import kernel_clock
 from manyhands.engine.tape.compile import executable
 from manyhands.engine.tape.defer.bounds import MAX_DEAD_NODES
-from manyhands.engine.tape.follow import progress
 from manyhands.engine.tape.policy import decisions, ledger
 from tests.engine.tape.programs import needs_library
 
@@ -357,7 +356,7 @@ def now_s(monkeypatch):
     for module in (ledger, report_building):
         monkeypatch.setattr(module, "perf_counter", lambda: clocks[0])
     monkeypatch.setattr(ledger, "process_time", lambda: clocks[1])
-    monkeypatch.setattr(progress, "perf_counter", lambda: clocks[0])
+    monkeypatch.setattr("manyhands.engine.tape.follow.step.perf_counter", lambda: clocks[0])
     monkeypatch.setattr(ledger, "read_queued_s", float)
     monkeypatch.setattr(walker, "perf_counter", float)
     monkeypatch.setattr(kernel_clock, "total_s", 0.0)

@@ -120,7 +120,7 @@ handlers_in_replays: dict[int, list[Callable[..., Any]]] = {}
 #: The threads whose torch calls the native engine is replaying. Wrappers would take a tenth of their time.
 replaying_threads: set[int] = set()
 #: The ids of the modules whose training it has given up for a while.
-resting_modules: set[int] = set()
+bypassed_modules: set[int] = set()
 
 
 def _remove_handler(table: dict[int, list[Callable[..., Any]]], key: int, handle: Callable[..., Any]) -> None:
@@ -139,7 +139,7 @@ class _WrappedCall:
         # Torch's compiler traces this method, and fails on any further parameter with a default.
         if module is None or is_dynamo_compiling():
             return None
-        if (key := id(module)) in resting_modules and key not in handlers_in_replays:
+        if (key := id(module)) in bypassed_modules and key not in handlers_in_replays:
             return None
         if key in _shortcuts and owner is not _WrappedCall and get_frame_compiler() is None:
             return _shortcuts[key]

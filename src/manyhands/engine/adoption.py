@@ -129,7 +129,7 @@ class Adopter:
                     half_precision.note_use(dtype)
                 self._compiled.route_module(module)
                 self._hold(module, undo := contextlib.ExitStack(), parameters)
-                self.follower.rest.models[id(module)] = id(model)
+                self.follower.bypass.models[id(module)] = id(model)
                 if has_appeared and is_compiled_in_place(module):  # its wrapper would keep it alive
                     continue
                 if is_whole or module is model:

@@ -32,7 +32,6 @@ from manyhands.engine.tape.follow.follower import Follower
 from manyhands.engine.tape.follow.single_calls.products import GradientLookup, LargeProducts, list_large_weights
 from manyhands.engine.tape.follow.states import Scope
 from manyhands.engine.tape.policy.backoff import Backoff
-from manyhands.engine.tape.policy.decisions import MAX_REMEMBERED
 
 #: The parameters of a block. A larger module spends its time in products, and checking it would take much memory.
 MAX_BLOCK_B = 2**25
@@ -41,6 +40,8 @@ BLOCKS_PER_FOLLOWER = 8
 #: The number of batches of one size that torch computes in each evaluation, since a short one would not earn its
 #: recordings. The count starts anew each time, so a resumed run reports the same bits.
 TORCH_EVALUATIONS = 8
+#: This bounds the memory of the table of backoffs.
+MAX_BACKOFFS = 4096
 
 #: For each started model, what `stop_blocks` closes.
 _STARTED: weakref.WeakKeyDictionary[nn.Module, NativeBlocks] = weakref.WeakKeyDictionary()
@@ -166,7 +167,7 @@ class NativeBlocks:
         is_watched = count_active_modes() or threading.get_ident() in interception.followers
         if is_watched or not self._close.alive or surroundings.find_obstacle(context):
             return call()
-        if len(self._backoffs) > MAX_REMEMBERED:
+        if len(self._backoffs) > MAX_BACKOFFS:
             self._backoffs.clear()
             self._native_forms.clear()
         backoff = self._backoffs[form]
@@ -181,7 +182,7 @@ class NativeBlocks:
             if not is_free:
                 return call()
             with follower.follow_alone(Scope.CALL, context) as step:
-                step.ignore(self.ignored)
+                step.ignored = self.ignored
                 result = call()
         # A block may skip its layers at random, and a resumed run would not know of a backoff.
         if step.native_calls:

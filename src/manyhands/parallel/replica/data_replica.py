@@ -291,7 +291,7 @@ class DataReplica(FlatModel):
         native_before = 0 if follower is None else follower.statistics.native_steps
         with watching, self._whole_batch, _NOTHING if self._format is None else self._format.round_during_step():
             if follower is not None:
-                follower.homes.are_zero = not self._tables
+                follower.grad_buffers.are_zero = not self._tables
             try:
                 loss, count = self._run_passes(batch, _ignore if announcer is None else announcer.last_pass)
             finally:

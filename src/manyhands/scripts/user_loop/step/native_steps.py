@@ -57,15 +57,15 @@ class NativeSteps:
         log.log(self._level, "engine=%s: torch computes a step, since %s", self._coordinator.plan.engine, reason)
 
     def _run_pass(self, native: NativePass) -> None:
-        coordinator, homes = self._coordinator, self.follower.homes
+        coordinator, grad_buffers = self._coordinator, self.follower.grad_buffers
         is_fresh = coordinator.comm.overlaps and all(p.grad is None for p in native.parameters)
 
         def run(factor: float) -> None:
-            homes.are_zero = is_fresh and any(learner.gradients.take_zero() for learner in coordinator.learners)
+            grad_buffers.are_zero = is_fresh and any(learner.gradients.take_zero() for learner in coordinator.learners)
             try:
                 native.run(factor)
             finally:
-                homes.are_zero = False
+                grad_buffers.are_zero = False
             for learner in coordinator.learners:
                 learner.gradients.note_reached(native.parameters)
 
