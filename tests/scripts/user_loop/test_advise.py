@@ -14,7 +14,7 @@ from manyhands.planning import cluster
 from manyhands.scripts.user_loop.advise import procedure
 from manyhands.scripts.user_loop.advise.prediction import predict_row
 from manyhands.scripts.user_loop.advise.result import AdviceRow, ScriptAdvice
-from manyhands.scripts.user_loop.advise.trial import AdviseTrial, AdviseTrialRunner
+from manyhands.scripts.user_loop.advise.runner import AdviseRunner, TimedRun
 from manyhands.scripts.user_loop.dry_run import protection
 from manyhands.scripts.user_loop.step_times import STEP_PHASES, StepTimes
 from manyhands.training.machine_facts import collect_machine_environment
@@ -71,15 +71,15 @@ def script(text):
     return Path("train.py")
 
 
-def one_trial(text, seconds=40, timeout_s=40):
-    trials = AdviseTrialRunner(
+def time_once(text, seconds=40, timeout_s=40):
+    runner = AdviseRunner(
         [str(script(text))],
         collect_machine_environment(),
         seconds=seconds,
         timeout_s=timeout_s,
         unprotected=UNPROTECTED,
     )
-    return trials.run(AdviseTrial()), trials
+    return runner.run(TimedRun()), runner
 
 
 def row(workers, *parts_s, error_s=0.1, **more):
@@ -169,7 +169,7 @@ def test_rows_time_one_batch_share_and_exclude_evaluation(lines, capsys):
 
 @pytest.mark.slow
 def test_a_closure_counts_as_forward_and_backward():
-    timing, _ = one_trial(SETUP + "for x in loader: optimizer.step(lambda: backward(x))")
+    timing, _ = time_once(SETUP + "for x in loader: optimizer.step(lambda: backward(x))")
     assert timing.stretches_s == [[8, 80, 0, 3]] * 4
 
 
@@ -272,10 +272,10 @@ def test_script_reads_its_own_writes_and_no_real_file_changes():
         path.parent.mkdir(exist_ok=True)
         path.write_text("real")
     before = files()
-    _, trials = one_trial(SETUP + TWO_LINES.format("") + LOOP + WRITES)
+    _, runner = time_once(SETUP + TWO_LINES.format("") + LOOP + WRITES)
     assert files() == before
-    assert str(Path("model.pt").resolve()) in trials.discarded
-    assert not trials.was_write_denied
+    assert str(Path("model.pt").resolve()) in runner.discarded
+    assert not runner.was_write_denied
 
 
 @pytest.mark.slow
@@ -284,17 +284,17 @@ def test_another_program_cannot_replace_the_model(monkeypatch):
     monkeypatch.setenv(overlay.VARIABLE, "0")
     Path("model.pt").write_text("real")
     copy = ["cp", "train.py", os.path.abspath("model.pt")]
-    _, trials = one_trial(SETUP + LOOP + f"import subprocess\nsubprocess.check_call({copy})")
+    _, runner = time_once(SETUP + LOOP + f"import subprocess\nsubprocess.check_call({copy})")
     assert Path("model.pt").read_text() == "real"
-    assert trials.was_write_denied
+    assert runner.was_write_denied
 
 
 @pytest.mark.slow
 def test_an_endless_script_is_killed_with_its_children():
     child = "import subprocess\nPath(str(subprocess.Popen(['sleep', '100']).pid)).touch()\n"
     loader = "loader = DataLoader(torch.randn(8000, 4), 8, num_workers=1)"
-    _, trials = one_trial(SETUP + child + loader + LOOP.replace("3", "10**9"), seconds=0.1)
-    pid = int(Path(*trials.discarded).name)
+    _, runner = time_once(SETUP + child + loader + LOOP.replace("3", "10**9"), seconds=0.1)
+    pid = int(Path(*runner.discarded).name)
     wait_until(lambda: guards._status(pid)[0] in ("", "Z"))
 
 
@@ -314,10 +314,10 @@ def test_an_endless_script_is_killed_with_its_children():
 )
 def test_a_script_that_cannot_be_timed_gets_a_plain_message(text, error, words):
     with pytest.raises(error, match=words):
-        one_trial(text)
+        time_once(text)
 
 
 @pytest.mark.slow
 def test_a_script_that_never_steps_is_stopped():
     with pytest.raises(BadInput, match=r"stopped after 2 s with no step.*--timeout"):
-        one_trial("import signal; signal.pause()", seconds=1, timeout_s=1)
+        time_once("import signal; signal.pause()", seconds=1, timeout_s=1)

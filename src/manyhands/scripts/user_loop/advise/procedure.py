@@ -16,8 +16,8 @@ from manyhands.api.plans.resolve_plan import load_prediction_cluster
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
 from manyhands.scripts.user_loop.advise.prediction import predict_row
 from manyhands.scripts.user_loop.advise.result import AdviceRow, ScriptAdvice
-from manyhands.scripts.user_loop.advise.stopwatch import TrialTiming
-from manyhands.scripts.user_loop.advise.trial import AdviseTrial, AdviseTrialRunner
+from manyhands.scripts.user_loop.advise.runner import AdviseRunner, TimedRun
+from manyhands.scripts.user_loop.advise.stopwatch import ScriptTiming
 from manyhands.scripts.user_loop.dry_run.launch import check_system
 from manyhands.scripts.user_loop.dry_run.ranks import LaunchedRanks, lead_or_serve
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
@@ -26,11 +26,11 @@ from manyhands.scripts.user_loop.step_times import STEP_PHASES
 from manyhands.training.machine_facts import collect_machine_environment
 from manyhands.training.plan import PlanEnvironment, ResolvedPlan
 
-#: Each trial is run this often, so that the error includes what differs from one start to the next.
+#: Each timed run is made this often, so that the error includes what differs from one start to the next.
 ROUNDS = 2
 #: Predictions are for one machine, and none has more cores.
 MAX_WORKERS = 1024
-#: No trial is repeated or predicted that would end later than this many times ``seconds`` after the start.
+#: No run is repeated or predicted that would end later than this many times ``seconds`` after the start.
 PATIENCE = 22
 
 
@@ -62,10 +62,10 @@ def advise(
 
     def lead(_: ResolvedPlan, ranks: LaunchedRanks | None) -> ScriptAdvice:
         command = str(script), *arguments
-        trials = AdviseTrialRunner(
+        runner = AdviseRunner(
             command, own, seconds=seconds / ROUNDS, timeout_s=timeout_s, unprotected=unprotected, ranks=ranks
         )
-        return _measure(command, trials, own, workers, [] if ranks is None else ranks.hosts, seconds, progress)
+        return _measure(command, runner, own, workers, [] if ranks is None else ranks.hosts, seconds, progress)
 
     if is_launched:
         return lead_or_serve(facts, resolve, lead, timeout_s=timeout_s + seconds, unprotected=unprotected)
@@ -74,7 +74,7 @@ def advise(
 
 def _measure(
     command: tuple[str, ...],
-    trials: AdviseTrialRunner,
+    runner: AdviseRunner,
     facts: PlanEnvironment,
     workers: Sequence[int] | None,
     hosts: Sequence[str],
@@ -83,59 +83,59 @@ def _measure(
 ) -> ScriptAdvice:
     load, source, began_s = os.getloadavg()[0], ScriptSource(command[0]), time.monotonic()
     progress(f"timing {command[0]} as it is")
-    plain, first = _time_unchanged(trials, source)
-    others, notes = _choose_trials(plain, first, workers, facts, len(hosts), may_distribute=source.may_distribute)
+    plain, first = _time_unchanged(runner, source)
+    others, notes = _choose_runs(plain, first, workers, facts, len(hosts), may_distribute=source.may_distribute)
     timings, took_s = {plain: [first]}, {plain: time.monotonic() - began_s}
     waiting = collections.deque([*others, *[plain] * (ROUNDS > 1)])
     while waiting:
-        trial, now_s = waiting.popleft(), time.monotonic()
-        is_optional = trial in timings or (trial.shares > trial.workers and not workers)
-        if is_optional and now_s - began_s + took_s.get(trial, max(took_s.values())) > PATIENCE * seconds:
+        run, now_s = waiting.popleft(), time.monotonic()
+        is_optional = run in timings or (run.shares > run.workers and not workers)
+        if is_optional and now_s - began_s + took_s.get(run, max(took_s.values())) > PATIENCE * seconds:
             continue
-        progress(f"timing {trial}{' again' * (trial in timings)}")
+        progress(f"timing {run}{' again' * (run in timings)}")
         try:
-            timing = trials.run(trial)
-            _check_usable(trial, timing)
+            timing = runner.run(run)
+            _check_usable(run, timing)
         except ManyhandsError as e:
-            if trial == plain:
+            if run == plain:
                 raise
-            timings.pop(trial, None)
-            if trial.is_ranked and trial.workers > 1 and not plain.is_ranked and not source.starts_group:
+            timings.pop(run, None)
+            if run.is_ranked and run.workers > 1 and not plain.is_ranked and not source.starts_group:
                 joining = {"is_ranked": False, "is_accelerated": False, "loaders": tuple(first.loaders)}
-                waiting.appendleft(dataclasses.replace(trial, **joining))  # type: ignore[arg-type]
+                waiting.appendleft(dataclasses.replace(run, **joining))  # type: ignore[arg-type]
             else:
-                notes.append(f"No row for {trial}: {e}")
+                notes.append(f"No row for {run}: {e}")
             continue
-        timings.setdefault(trial, []).append(timing)
-        took_s[trial] = time.monotonic() - now_s
-        waiting += [trial] * (len(timings[trial]) < ROUNDS)
-    rows = tuple(_build_row(trial, own, first, hosts) for trial, own in timings.items())
+        timings.setdefault(run, []).append(timing)
+        took_s[run] = time.monotonic() - now_s
+        waiting += [run] * (len(timings[run]) < ROUNDS)
+    rows = tuple(_build_row(run, own, first, hosts) for run, own in timings.items())
     if load > facts.cores:
         notes.append(
             f"The machine was busy (load {load:.1f}), which slows several workers most. Measure when it is idle."
         )
-    notes += [*_iter_timing_notes(first, rows, seconds), *_iter_file_notes(trials)]
+    notes += [*_iter_timing_notes(first, rows, seconds), *_iter_file_notes(runner)]
     return ScriptAdvice(
         command,
         first.joined,
         rows,
         strategy=first.strategy or ScriptAdvice.strategy,
         notes=tuple(notes),
-        discarded_files=tuple(sorted(trials.discarded)),
+        discarded_files=tuple(sorted(runner.discarded)),
         cores=facts.cores,
         host_options=_format_hosts(hosts),
         translates_cuda=os.environ.get(cuda_requests.VARIABLE) == "1",
     )
 
 
-def _time_unchanged(trials: AdviseTrialRunner, source: ScriptSource) -> tuple[AdviseTrial, TrialTiming]:
+def _time_unchanged(runner: AdviseRunner, source: ScriptSource) -> tuple[TimedRun, ScriptTiming]:
     """Time the script under ``python``, or as torchrun's only rank if it needs that."""
     try:
-        return AdviseTrial(), trials.run(AdviseTrial())
+        return TimedRun(), runner.run(TimedRun())
     except WorkerFailed:
         if not source.starts_group:
             raise
-    return AdviseTrial(is_ranked=True), trials.run(AdviseTrial(is_ranked=True))
+    return TimedRun(is_ranked=True), runner.run(TimedRun(is_ranked=True))
 
 
 def _format_hosts(hosts: Sequence[str]) -> tuple[str, ...]:
@@ -174,24 +174,24 @@ def _check_options(workers: Sequence[int], seconds: float, timeout_s: float) -> 
             raise BadInput(f"--workers {count}: advise covers 1 to {MAX_WORKERS} workers. Use e.g. --workers 1,2,4.")
 
 
-def _choose_trials(
-    plain: AdviseTrial,
-    first: TrialTiming,
+def _choose_runs(
+    plain: TimedRun,
+    first: ScriptTiming,
     workers: Sequence[int] | None,
     facts: PlanEnvironment,
     ranks: int,
     *,
     may_distribute: bool,
-) -> tuple[list[AdviseTrial], list[str]]:
-    """Return the timing trials to run after the unchanged script's, and notes on the trials that are impossible."""
+) -> tuple[list[TimedRun], list[str]]:
+    """Return the timed runs that follow the unchanged script's, and notes on the runs that are impossible."""
     if first.joined and first.strategy is None:
         return [], ["No other rows: the script joins, but does not give its optimizer to worker.prepare()."]
     on_cpu = first.device == "cpu"
     places = facts.cores if on_cpu else max(facts.gpus, 1)
     alone = dataclasses.replace(plain, counts_passes=not first.has_optimizer)
-    trials, notes = [], []
+    runs, notes = [], []
     if on_cpu and not first.joined:
-        trials = [dataclasses.replace(alone, threads=n, is_accelerated=True) for n in list_thread_counts(first.threads)]
+        runs = [dataclasses.replace(alone, threads=n, is_accelerated=True) for n in list_thread_counts(first.threads)]
     if may_distribute:
         several = dataclasses.replace(alone, is_ranked=True, is_accelerated=True)
     elif first.has_optimizer:
@@ -199,9 +199,9 @@ def _choose_trials(
             alone, device=first.device, loaders=None if first.joined else tuple(first.loaders)
         )
     else:
-        return trials, ["No rows for several workers: they need a torch optimizer, and the script updates by itself."]
+        return runs, ["No rows for several workers: they need a torch optimizer, and the script updates by itself."]
     if ranks:
-        trials.append(dataclasses.replace(several, workers=ranks, shares=ranks, is_on_hosts=True))
+        runs.append(dataclasses.replace(several, workers=ranks, shares=ranks, is_on_hosts=True))
     for count in sorted(set(workers or list_default_worker_counts(places))):
         if count > places and not on_cpu:
             notes.append(f"No row for {count} workers: each needs a GPU, and advise predicts only for cores.")
@@ -210,45 +210,43 @@ def _choose_trials(
                 workers
             )
         elif count > 1:
-            trials.append(dataclasses.replace(several, workers=min(count, places), shares=count))
+            runs.append(dataclasses.replace(several, workers=min(count, places), shares=count))
         elif on_cpu and first.joined and first.threads > 1:  # a small model is fastest on one thread
-            trials.append(dataclasses.replace(several, threads=1))
-    return trials, notes
+            runs.append(dataclasses.replace(several, threads=1))
+    return runs, notes
 
 
-def _check_usable(trial: AdviseTrial, timing: TrialTiming) -> None:
-    if trial.is_accelerated and trial.threads not in (0, timing.threads):
+def _check_usable(run: TimedRun, timing: ScriptTiming) -> None:
+    if run.is_accelerated and run.threads not in (0, timing.threads):
         raise BadInput(f"the script sets its own number of threads, {timing.threads}.")
-    if trial.is_ranked and trial.workers > 1 and not timing.distributed:
+    if run.is_ranked and run.workers > 1 and not timing.distributed:
         raise BadInput("the script has started no process group, so each would do all of the work.")
-    if trial.loaders is not None and timing.strategy is None:
+    if run.loaders is not None and timing.strategy is None:
         raise BadInput("the script calls no backward(), where advise would prepare it. Call worker.prepare() in it.")
-    if trial.shares > trial.workers and timing.split:
+    if run.shares > run.workers and timing.split:
         raise BadInput("the plan divides the model or its update, which advise can only measure. Use more cores.")
 
 
-def _build_row(
-    trial: AdviseTrial, timings: Sequence[TrialTiming], first: TrialTiming, hosts: Sequence[str]
-) -> AdviceRow:
+def _build_row(run: TimedRun, timings: Sequence[ScriptTiming], first: ScriptTiming, hosts: Sequence[str]) -> AdviceRow:
     stretches, timing = [stretch for timing in timings for stretch in timing.stretches_s], timings[0]
     row = AdviceRow(
-        workers=trial.shares,
+        workers=run.shares,
         threads=timing.threads,
         parts_s=dict(zip(STEP_PHASES, map(statistics.fmean, zip(*stretches, strict=True)), strict=True)),
         error_s=statistics.stdev(sum(stretch) for stretch in stretches),
         steps=sum(timing.steps for timing in timings),
-        batches=1.0 if timing.divided or trial.shares == 1 else trial.shares * min(timing.rows / first.rows, 1.0),
-        is_accelerated=trial.is_accelerated,
+        batches=1.0 if timing.divided or run.shares == 1 else run.shares * min(timing.rows / first.rows, 1.0),
+        is_accelerated=run.is_accelerated,
         start_s=timing.start_s,
-        is_ranked=trial.is_ranked,
-        hosts=len(set(hosts)) if trial.is_on_hosts else 0,
+        is_ranked=run.is_ranked,
+        hosts=len(set(hosts)) if run.is_on_hosts else 0,
     )
-    if trial.shares == trial.workers:
+    if run.shares == run.workers:
         return row
-    return predict_row(row, trial.workers, timing.payload_B, load_prediction_cluster(None)[0])
+    return predict_row(row, run.workers, timing.payload_B, load_prediction_cluster(None)[0])
 
 
-def _iter_timing_notes(first: TrialTiming, rows: Sequence[AdviceRow], seconds: float) -> Iterator[str]:
+def _iter_timing_notes(first: ScriptTiming, rows: Sequence[AdviceRow], seconds: float) -> Iterator[str]:
     if not first.joined and any(row.workers > 1 and not row.is_ranked for row in rows):
         yield "For several workers, mh.join() and worker.prepare() were added."
     if any(row.workers > 1 and row.is_ranked for row in rows):
@@ -268,10 +266,10 @@ def _iter_timing_notes(first: TrialTiming, rows: Sequence[AdviceRow], seconds: f
         yield "On a GPU, work counts in the part where the script first waits for it."
 
 
-def _iter_file_notes(trials: AdviseTrialRunner) -> Iterator[str]:
-    if names := sorted(path.removeprefix(os.getcwd() + os.sep) for path in trials.discarded):
+def _iter_file_notes(runner: AdviseRunner) -> Iterator[str]:
+    if names := sorted(path.removeprefix(os.getcwd() + os.sep) for path in runner.discarded):
         more = f" and {len(names) - 3} more" if len(names) > 3 else ""
         yield f"What the script wrote was discarded: {', '.join(names[:3])}{more}."
-    if trials.was_write_denied:
+    if runner.was_write_denied:
         yield "The script failed after its steps with 'Permission denied': advise rejects writes it cannot discard."
     yield "Not held back: what the script sends over the network."

@@ -37,14 +37,14 @@ from manyhands.scripts.user_loop.step.closures import find_closure, replace_clos
 from manyhands.scripts.user_loop.step_times import StepTimes
 from manyhands.scripts.user_loop.worker import LoopWorker
 
-#: A trial's steps are divided into this many stretches, after one more that warms up.
+#: A run's steps are divided into this many stretches, after one more that warms up.
 NUM_STRETCHES = 4
 #: One step starts the clock, and each stretch needs another.
 MIN_STEPS = NUM_STRETCHES + 2
 
 
 @dataclass(frozen=True)
-class TrialTiming:
+class ScriptTiming:
     """The step times and run properties that worker 0 measured in one timed run of the script."""
 
     stretches_s: list[list[float]]  # for each stretch, the mean of each of `step_times.STEP_PHASES`
@@ -123,7 +123,7 @@ class ScriptStopwatch(StepTimes, StepListener):
         """
         return self.steps - len(self._checked - {0}) >= MIN_STEPS or self.steps >= 4 * MIN_STEPS
 
-    def compute_timing(self) -> TrialTiming:
+    def compute_timing(self) -> ScriptTiming:
         """Summarize the step times recorded so far; at least `MIN_STEPS` steps are required."""
         steps = list(zip(self._rows, self._loaders_read[1:], strict=False))
         steady = [step for number, step in enumerate(steps, 1) if number not in self._checked]
@@ -140,7 +140,7 @@ class ScriptStopwatch(StepTimes, StepListener):
         groups = [] if optimizer is None else optimizer.param_groups
         usual_s = statistics.fmean(row[0] for row in rows)
         slow_s = [row[0] - usual_s for number, row in enumerate(self._rows, 1) if number in self._checked]
-        return TrialTiming(
+        return ScriptTiming(
             start_s=max(sum(slow_s), 0.0),
             stretches_s=[[statistics.fmean(part) for part in zip(*rows[lo:hi], strict=True)][1:] for lo, hi in ends],
             steps=len(rows),

@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import Any
 
 from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
-from manyhands.scripts.user_loop.advise import trial_worker
-from manyhands.scripts.user_loop.advise.stopwatch import MIN_STEPS, TrialTiming
+from manyhands.scripts.user_loop.advise import job
+from manyhands.scripts.user_loop.advise.stopwatch import MIN_STEPS, ScriptTiming
 from manyhands.scripts.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
 from manyhands.scripts.user_loop.dry_run.ranks import LaunchedDryRun, LaunchedRanks, RankJob
 from manyhands.training.plan import PlanEnvironment
 
 
 @dataclass(frozen=True)
-class AdviseTrial:
+class TimedRun:
     """The settings of one timed run of a script: ``workers`` processes, each given 1/``shares`` of every batch."""
 
     workers: int = 1
@@ -39,7 +39,7 @@ class AdviseTrial:
         return f"{self.shares} workers" if self.shares > 1 else "one thread" if self.threads else "one process"
 
 
-class AdviseTrialRunner:
+class AdviseRunner:
     """Starts dry runs of a script and times ``seconds`` of its steps in each; a run may take ``timeout_s`` longer."""
 
     def __init__(
@@ -60,48 +60,46 @@ class AdviseTrialRunner:
         self._unprotected = unprotected
         #: The files that the script has meant to write.
         self.discarded: set[str] = set()
-        #: Whether a write that the kernel rejected has ended a trial.
+        #: Whether a write that the kernel rejected has ended a run.
         self.was_write_denied = False
 
-    def run(self, trial: AdviseTrial) -> TrialTiming:
+    def run(self, run: TimedRun) -> ScriptTiming:
         """Run the script once and return its timing; raise `ManyhandsError` if it fails or makes too few steps."""
         script = self._command[0]
         latest: dict[str, Any] = {"steps": 0}
 
         def on_report(rank: int, report: dict[str, Any]) -> bool:
             latest.update(report if rank == 0 else {})
-            return "stopped" in latest or (trial.is_on_hosts and "timing" in latest)
+            return "stopped" in latest or (run.is_on_hosts and "timing" in latest)
 
-        options = {
-            name: x for name in ("threads", "device") if (x := getattr(trial, name)) != getattr(AdviseTrial, name)
-        }
-        loaders = None if trial.loaders is None else list(trial.loaders)
+        options = {name: x for name in ("threads", "device") if (x := getattr(run, name)) != getattr(TimedRun, name)}
+        loaders = None if run.loaders is None else list(run.loaders)
         deadline_s = self._timeout_s + self._seconds
-        arguments = [self._seconds, options, trial.shares, loaders, trial.is_ranked, trial.counts_passes]
-        with self._open_dry_run(trial) as dry_run:
+        arguments = [self._seconds, options, run.shares, loaders, run.is_ranked, run.counts_passes]
+        with self._open_dry_run(run) as dry_run:
             try:
                 if isinstance(dry_run, LaunchedDryRun):
-                    job = RankJob(
+                    rank_job = RankJob(
                         command=self._command,
-                        function=f"{trial_worker.__name__}:work",
+                        function=f"{job.__name__}:work",
                         arguments=arguments,
                         interim=["steps"],
-                        is_accelerated=trial.is_accelerated,
+                        is_accelerated=run.is_accelerated,
                     )
-                    dry_run.run_together(job, on_report)
+                    dry_run.run_together(rank_job, on_report)
                 else:
                     dry_run.run(
-                        trial_worker.work,
+                        job.work,
                         arguments,
                         options={
                             **options,
-                            "workers": trial.workers,
-                            "transport": "gloo" if trial.is_ranked else "auto",
+                            "workers": run.workers,
+                            "transport": "gloo" if run.is_ranked else "auto",
                         },
                         on_report=on_report,
                         deadline_s=deadline_s,
                         shares_files=loaders is None,  # a script that does not join expects to be the only writer
-                        is_accelerated=trial.is_accelerated,
+                        is_accelerated=run.is_accelerated,
                     )
             except DeadlineExceeded:
                 if "timing" not in latest:
@@ -122,11 +120,11 @@ class AdviseTrialRunner:
                     "train longer." + dry_run.format_output(0)
                 )
             self.discarded |= dry_run.list_written_files()
-        return TrialTiming(**latest["timing"])
+        return ScriptTiming(**latest["timing"])
 
     @contextlib.contextmanager
-    def _open_dry_run(self, trial: AdviseTrial) -> Iterator[ScriptDryRun]:
-        if self._ranks is not None and trial.is_on_hosts:
+    def _open_dry_run(self, run: TimedRun) -> Iterator[ScriptDryRun]:
+        if self._ranks is not None and run.is_on_hosts:
             folder = Path(tempfile.mkdtemp(dir=self._ranks.scratch))
             yield LaunchedDryRun(self._command, self._ranks, folder=folder, unprotected=self._unprotected)
             return

@@ -1,6 +1,7 @@
 """Trains with and without the engine, in loops that reach each of its patches of torch. It needs a process of its own.
 
-`engines.tape.support` runs it on an untested release of torch. By hand: ``python -m manyhands.engine.autostart.trial``
+`engine.tape.support` runs it on an untested release of torch.
+By hand: ``python -m manyhands.engine.autostart.self_test``
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ def work(
     is_ranked: bool = False,
     counts_passes: bool = False,
 ) -> Iterator[None]:
-    """Enclose one worker's script and time its steps. Each worker reports its early step counts, then a `TrialTiming`
+    """Enclose one worker's script and time its steps. Each worker reports its early step counts, then a `ScriptTiming`
     after ``seconds`` or when the script ends.
 
     - ``options``: for `mh.join`
