@@ -51,40 +51,32 @@ def advise(
     ``--hosts`` or torchrun, rank 0 times its own machine and all ranks together, and the other ranks get None.
     """
     facts = collect_machine_environment()
-    is_launched = facts.launcher == "torchrun" and (facts.launched or 1) > 1
-    own = dataclasses.replace(facts, launched=None, launcher=None) if is_launched else facts
 
-    def resolve() -> ResolvedPlan:
+    def resolve(own: PlanEnvironment) -> ResolvedPlan:
         _check_options(workers or (), seconds, timeout_s)
         check_script(script)
         check_system("advise", own, unprotected=unprotected)
         return resolve_loop_plan({}, facts)
 
-    def lead(_: ResolvedPlan, ranks: LaunchedRanks | None) -> ScriptAdvice:
-        command = str(script), *arguments
+    def lead(_: ResolvedPlan, own: PlanEnvironment, ranks: LaunchedRanks | None) -> ScriptAdvice:
+        command = [str(script), *arguments]
         runner = AdviseRunner(
             command, own, seconds=seconds / ROUNDS, timeout_s=timeout_s, unprotected=unprotected, ranks=ranks
         )
-        return _measure(command, runner, own, workers, [] if ranks is None else ranks.hosts, seconds, progress)
+        return _measure(runner, workers, seconds, progress)
 
-    if is_launched:
-        return lead_or_serve(facts, resolve, lead, timeout_s=timeout_s + seconds, unprotected=unprotected)
-    return lead(resolve(), None)
+    return lead_or_serve(facts, resolve, lead, timeout_s=timeout_s + seconds, unprotected=unprotected)
 
 
 def _measure(
-    command: tuple[str, ...],
-    runner: AdviseRunner,
-    facts: PlanEnvironment,
-    workers: Sequence[int] | None,
-    hosts: Sequence[str],
-    seconds: float,
-    progress: Callable[[str], None],
+    runner: AdviseRunner, workers: Sequence[int] | None, seconds: float, progress: Callable[[str], None]
 ) -> ScriptAdvice:
+    command = tuple(runner.command)
+    hosts = [] if runner.ranks is None else runner.ranks.hosts
     load, source, began_s = os.getloadavg()[0], ScriptSource(command[0]), time.monotonic()
     progress(f"timing {command[0]} as it is")
     plain, first = _time_unchanged(runner, source)
-    others, notes = _choose_runs(plain, first, workers, facts, len(hosts), may_distribute=source.may_distribute)
+    others, notes = _choose_runs(plain, first, workers, runner, may_distribute=source.may_distribute)
     timings, took_s = {plain: [first]}, {plain: time.monotonic() - began_s}
     waiting = collections.deque([*others, *[plain] * (ROUNDS > 1)])
     while waiting:
@@ -110,7 +102,7 @@ def _measure(
         took_s[run] = time.monotonic() - now_s
         waiting += [run] * (len(timings[run]) < ROUNDS)
     rows = tuple(_build_row(run, own, first, hosts) for run, own in timings.items())
-    if load > facts.cores:
+    if load > runner.facts.cores:
         notes.append(
             f"The machine was busy (load {load:.1f}), which slows several workers most. Measure when it is idle."
         )
@@ -122,7 +114,7 @@ def _measure(
         strategy=first.strategy or ScriptAdvice.strategy,
         notes=tuple(notes),
         discarded_files=tuple(sorted(runner.discarded)),
-        cores=facts.cores,
+        cores=runner.facts.cores,
         host_options=_format_hosts(hosts),
         translates_cuda=os.environ.get(cuda_requests.VARIABLE) == "1",
     )
@@ -175,19 +167,13 @@ def _check_options(workers: Sequence[int], seconds: float, timeout_s: float) -> 
 
 
 def _choose_runs(
-    plain: TimedRun,
-    first: ScriptTiming,
-    workers: Sequence[int] | None,
-    facts: PlanEnvironment,
-    ranks: int,
-    *,
-    may_distribute: bool,
+    plain: TimedRun, first: ScriptTiming, workers: Sequence[int] | None, runner: AdviseRunner, *, may_distribute: bool
 ) -> tuple[list[TimedRun], list[str]]:
     """Return the timed runs that follow the unchanged script's, and notes on the runs that are impossible."""
     if first.joined and first.strategy is None:
         return [], ["No other rows: the script joins, but does not give its optimizer to worker.prepare()."]
     on_cpu = first.device == "cpu"
-    places = facts.cores if on_cpu else max(facts.gpus, 1)
+    places = runner.facts.cores if on_cpu else max(runner.facts.gpus, 1)
     alone = dataclasses.replace(plain, counts_passes=not first.has_optimizer)
     runs, notes = [], []
     if on_cpu and not first.joined:
@@ -200,15 +186,15 @@ def _choose_runs(
         )
     else:
         return runs, ["No rows for several workers: they need a torch optimizer, and the script updates by itself."]
-    if ranks:
+    if runner.ranks is not None:
+        ranks = len(runner.ranks.hosts)
         runs.append(dataclasses.replace(several, workers=ranks, shares=ranks, is_on_hosts=True))
     for count in sorted(set(workers or list_default_worker_counts(places))):
         if count > places and not on_cpu:
             notes.append(f"No row for {count} workers: each needs a GPU, and advise predicts only for cores.")
         elif count > places and may_distribute:
-            notes += [f"No row for {count} workers: the script divides its work itself, so each needs a core."] * bool(
-                workers
-            )
+            if workers:
+                notes.append(f"No row for {count} workers: the script divides its work itself, so each needs a core.")
         elif count > 1:
             runs.append(dataclasses.replace(several, workers=min(count, places), shares=count))
         elif on_cpu and first.joined and first.threads > 1:  # a small model is fastest on one thread

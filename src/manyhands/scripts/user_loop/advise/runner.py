@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +13,7 @@ from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
 from manyhands.scripts.user_loop.advise import job
 from manyhands.scripts.user_loop.advise.stopwatch import MIN_STEPS, ScriptTiming
 from manyhands.scripts.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
-from manyhands.scripts.user_loop.dry_run.ranks import LaunchedDryRun, LaunchedRanks, RankJob
-from manyhands.training.plan import PlanEnvironment
+from manyhands.scripts.user_loop.dry_run.ranks import DryRunner, LaunchedDryRun, RankJob
 
 
 @dataclass(frozen=True)
@@ -39,52 +38,38 @@ class TimedRun:
         return f"{self.shares} workers" if self.shares > 1 else "one thread" if self.threads else "one process"
 
 
-class AdviseRunner:
+@dataclass(kw_only=True)
+class AdviseRunner(DryRunner):
     """Starts dry runs of a script and times ``seconds`` of its steps in each; a run may take ``timeout_s`` longer."""
 
-    def __init__(
-        self,
-        command: Sequence[str],
-        facts: PlanEnvironment,
-        *,
-        seconds: float,
-        timeout_s: float,
-        unprotected: bool = False,
-        ranks: LaunchedRanks | None = None,
-    ) -> None:
-        self._ranks = ranks
-        self._command = list(command)
-        self._facts = facts
-        self._seconds = seconds
-        self._timeout_s = timeout_s
-        self._unprotected = unprotected
-        #: The files that the script has meant to write.
-        self.discarded: set[str] = set()
-        #: Whether a write that the kernel rejected has ended a run.
-        self.was_write_denied = False
+    seconds: float
+    #: The files that the script has meant to write.
+    discarded: set[str] = field(default_factory=set)
+    #: Whether a write that the kernel rejected has ended a run.
+    was_write_denied: bool = False
 
-    def run(self, run: TimedRun) -> ScriptTiming:
+    def run(self, setup: TimedRun) -> ScriptTiming:
         """Run the script once and return its timing; raise `ManyhandsError` if it fails or makes too few steps."""
-        script = self._command[0]
+        script = self.command[0]
         latest: dict[str, Any] = {"steps": 0}
 
         def on_report(rank: int, report: dict[str, Any]) -> bool:
             latest.update(report if rank == 0 else {})
-            return "stopped" in latest or (run.is_on_hosts and "timing" in latest)
+            return "stopped" in latest or (setup.is_on_hosts and "timing" in latest)
 
-        options = {name: x for name in ("threads", "device") if (x := getattr(run, name)) != getattr(TimedRun, name)}
-        loaders = None if run.loaders is None else list(run.loaders)
-        deadline_s = self._timeout_s + self._seconds
-        arguments = [self._seconds, options, run.shares, loaders, run.is_ranked, run.counts_passes]
-        with self._open_dry_run(run) as dry_run:
+        options = {name: x for name in ("threads", "device") if (x := getattr(setup, name)) != getattr(TimedRun, name)}
+        loaders = None if setup.loaders is None else list(setup.loaders)
+        deadline_s = self.timeout_s + self.seconds
+        arguments = [self.seconds, options, setup.shares, loaders, setup.is_ranked, setup.counts_passes]
+        with self._open_dry_run(setup) as dry_run:
             try:
                 if isinstance(dry_run, LaunchedDryRun):
                     rank_job = RankJob(
-                        command=self._command,
+                        command=self.command,
                         function=f"{job.__name__}:work",
                         arguments=arguments,
                         interim=["steps"],
-                        is_accelerated=run.is_accelerated,
+                        is_accelerated=setup.is_accelerated,
                     )
                     dry_run.run_together(rank_job, on_report)
                 else:
@@ -93,13 +78,13 @@ class AdviseRunner:
                         arguments,
                         options={
                             **options,
-                            "workers": run.workers,
-                            "transport": "gloo" if run.is_ranked else "auto",
+                            "workers": setup.workers,
+                            "transport": "gloo" if setup.is_ranked else "auto",
                         },
                         on_report=on_report,
                         deadline_s=deadline_s,
                         shares_files=loaders is None,  # a script that does not join expects to be the only writer
-                        is_accelerated=run.is_accelerated,
+                        is_accelerated=setup.is_accelerated,
                     )
             except DeadlineExceeded:
                 if "timing" not in latest:
@@ -123,15 +108,13 @@ class AdviseRunner:
         return ScriptTiming(**latest["timing"])
 
     @contextlib.contextmanager
-    def _open_dry_run(self, run: TimedRun) -> Iterator[ScriptDryRun]:
-        if self._ranks is not None and run.is_on_hosts:
-            folder = Path(tempfile.mkdtemp(dir=self._ranks.scratch))
-            yield LaunchedDryRun(self._command, self._ranks, folder=folder, unprotected=self._unprotected)
-            return
-        if self._ranks is not None:
-            self._ranks.extend_deadline()
-        with scratch_folder() as folder:
-            yield ScriptDryRun(self._command, self._facts, scratch=folder, folder=folder, unprotected=self._unprotected)
+    def _open_dry_run(self, setup: TimedRun) -> Iterator[ScriptDryRun]:
+        if self.ranks is not None and setup.is_on_hosts:
+            folder = Path(tempfile.mkdtemp(dir=self.ranks.scratch))
+            yield self._create_dry_run(self.ranks.scratch, folder, is_on_ranks=True)
+        else:
+            with scratch_folder() as folder:
+                yield self._create_dry_run(folder, folder)
 
 
 def _describe_too_few_steps(steps: int) -> str:

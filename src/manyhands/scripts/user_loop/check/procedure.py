@@ -12,6 +12,7 @@ Under ``--hosts`` or torchrun, the workers are on the launcher's ranks, and the 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -27,11 +28,11 @@ from manyhands.scripts.user_loop.check.trace import BY_HAND, END, Trace
 from manyhands.scripts.user_loop.check.variations import RunVariation
 from manyhands.scripts.user_loop.check.verdict import CheckFinding, CheckVerdict, format_error
 from manyhands.scripts.user_loop.dry_run.launch import check_system, scratch_folder
-from manyhands.scripts.user_loop.dry_run.ranks import LaunchedRanks, lead_or_serve
+from manyhands.scripts.user_loop.dry_run.ranks import LaunchedRanks, is_torchrun_rank, lead_or_serve
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
 from manyhands.scripts.user_loop.run.source import check_script
 from manyhands.training.machine_facts import collect_machine_environment
-from manyhands.training.plan import ResolvedPlan
+from manyhands.training.plan import PlanEnvironment, ResolvedPlan
 
 #: Each worker is a process on this machine.
 MAX_WORKERS = 64
@@ -70,50 +71,39 @@ def check(
     verdict or the error, and the others get None.
     """
     facts = collect_machine_environment()
-    is_launched = facts.launcher == "torchrun" and (facts.launched or 1) > 1
+    is_launched = is_torchrun_rank(facts)
     options = dict(options or {})
     may_extend, steps = steps is None, DEFAULT_STEPS if steps is None else steps
     if "mesh" not in options and not is_launched:
         options.setdefault("workers", 2)
 
-    def resolve() -> ResolvedPlan:
+    def resolve(own: PlanEnvironment) -> ResolvedPlan:
         _check_numbers(workers=options.get("workers", 2), steps=steps, seed=seed, timeout_s=timeout_s)
         check_script(script)
-        check_system(
-            "check", dataclasses.replace(facts, launched=None) if is_launched else facts, unprotected=unprotected
-        )
+        check_system("check", own, unprotected=unprotected)
         plan = resolve_loop_plan(options, facts)
         _check_numbers(workers=2 if is_launched else plan.workers, steps=steps, seed=seed, timeout_s=timeout_s)
         _check_exact(plan)
         return plan
 
-    def compare(plan: ResolvedPlan, scratch: Path, ranks: LaunchedRanks | None = None) -> CheckVerdict:
-        runs = CheckRunner(
-            command=[str(script), *arguments],
-            options=options | {"workers": plan.workers},
-            facts=facts if ranks is None else ranks.facts,
-            scratch=scratch,
-            steps=steps,
-            seed=seed,
-            timeout_s=timeout_s,
-            unprotected=unprotected,
-            progress=progress,
-            ranks=ranks,
-            may_extend=may_extend,
-        )
-        return _compare(runs)
+    def lead(plan: ResolvedPlan, own: PlanEnvironment, ranks: LaunchedRanks | None) -> CheckVerdict:
+        with scratch_folder() if ranks is None else contextlib.nullcontext(ranks.scratch) as scratch:
+            runs = CheckRunner(
+                command=[str(script), *arguments],
+                options=options | {"workers": plan.workers},
+                facts=own,
+                scratch=scratch,
+                steps=steps,
+                seed=seed,
+                timeout_s=timeout_s,
+                unprotected=unprotected,
+                progress=progress,
+                ranks=ranks,
+                may_extend=may_extend,
+            )
+            return _compare(runs)
 
-    if not is_launched:
-        local_plan = resolve()
-        with scratch_folder() as scratch:
-            return compare(local_plan, scratch)
-    return lead_or_serve(
-        facts,
-        resolve,
-        lambda plan, ranks: compare(plan, ranks.scratch, ranks),
-        timeout_s=timeout_s,
-        unprotected=unprotected,
-    )
+    return lead_or_serve(facts, resolve, lead, timeout_s=timeout_s, unprotected=unprotected)
 
 
 def _check_exact(plan: ResolvedPlan) -> None:

@@ -44,8 +44,8 @@ class RecorderSettings:
 
     steps: int
     weights_folder: str
-    leads: bool  # it saves its weights there; otherwise it takes them from there
-    perturbation: float  # the relative size of noise that is added to the weights
+    leads: bool = False  # it saves its weights there; otherwise it takes them from there
+    perturbation: float = 0.0  # the relative size of noise that is added to the weights
     may_extend: bool = False  # see `RunExtension`
     variation: RunVariation = ""
 
@@ -166,9 +166,9 @@ class UpdateRecorder(StepListener):
         for prefix, model in self._list_models():
             for name, parameter in model.named_parameters():
                 names.setdefault(parameter, prefix + name)
-        for owner in () if optimizer is None else (optimizer,):
-            for k, tensor in enumerate(_list_trained(owner)):
-                names.setdefault(tensor, f"parameter {k} of {self._names[owner]}")
+        if optimizer is not None:
+            for k, tensor in enumerate(_list_trained(optimizer)):
+                names.setdefault(tensor, f"parameter {k} of {self._names[optimizer]}")
         return {name: parameter for parameter, name in names.items()}
 
     def _list_buffers(self, *, of_norms: bool) -> dict[str, Tensor]:

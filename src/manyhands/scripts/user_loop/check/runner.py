@@ -14,10 +14,8 @@ from manyhands.scripts.user_loop.check.job import CheckJob, run_job
 from manyhands.scripts.user_loop.check.recorder import RecorderSettings
 from manyhands.scripts.user_loop.check.trace import Trace
 from manyhands.scripts.user_loop.check.variations import RunVariation
-from manyhands.scripts.user_loop.dry_run.launch import ScriptDryRun
-from manyhands.scripts.user_loop.dry_run.ranks import LaunchedDryRun, LaunchedRanks, RankJob
+from manyhands.scripts.user_loop.dry_run.ranks import DryRunner, LaunchedDryRun, RankJob
 from manyhands.scripts.user_loop.step.unprepared import PREPARE_EXAMPLE
-from manyhands.training.plan import PlanEnvironment
 
 _SYNCHRONOUS = {"strategy": "synchronous", "compress": None}
 _ONE_PROCESS = {**_SYNCHRONOUS, "workers": 1, "engine": "eager", "mesh": None, "tensor": None, "shard": None}
@@ -27,20 +25,15 @@ class CheckTimeout(BadInput):
     """A run has exceeded its deadline, which is no evidence of a fault in the script."""
 
 
-@dataclasses.dataclass
-class CheckRunner:
+@dataclasses.dataclass(kw_only=True)
+class CheckRunner(DryRunner):
     """Starts the runs of one check, and collects what they log."""
 
-    command: list[str]
     options: dict[str, Any]
-    facts: PlanEnvironment
     scratch: Path
     steps: int
     seed: int
-    timeout_s: float
-    unprotected: bool
     progress: Callable[[str], None]
-    ranks: LaunchedRanks | None = None
     warnings: list[str] = dataclasses.field(default_factory=list)
     notes: list[str] = dataclasses.field(default_factory=list)
     is_plain: bool = True
@@ -51,10 +44,8 @@ class CheckRunner:
         """Run the script as one process and return its trace. If it replays the workers' random ``draws`` or is
         perturbed, it loads an earlier run's weights after each step.
         """
-        job = self._build_reference_job(aligns_draws=bool(draws), perturbation=perturbation)
-        job["settings"]["leads"] = not (draws or perturbation)
-        job["settings"]["may_extend"] = self.may_extend
-        job["draws"] = list(draws)
+        leads = not (draws or perturbation)
+        job = self._build_reference_job(draws, leads=leads, perturbation=perturbation, may_extend=self.may_extend)
         traces, restart = self._run(job)
         if restart is None:
             self.steps, self.may_extend = traces[0]["steps"], False
@@ -67,9 +58,7 @@ class CheckRunner:
         """Run the script on the workers and return their traces. After each step they load an earlier run's weights;
         with ``leads`` they save their own instead.
         """
-        job = self._build_job(self.options, aligns_draws=aligns_draws, perturbation=0.0)
-        job["settings"]["leads"] = leads
-        traces, restart = self._run(job)
+        traces, restart = self._run(self._build_job(self.options, aligns_draws=aligns_draws, leads=leads))
         if restart is None:
             return traces
         self.options |= _SYNCHRONOUS
@@ -85,9 +74,9 @@ class CheckRunner:
 
         Return None if the script does not bear that.
         """
-        job = self._build_reference_job(aligns_draws=bool(draws), perturbation=0.0)
-        job["settings"]["variation"] = variation
-        job["draws"] = [] if variation == "draws" else list(draws)
+        job = self._build_reference_job(draws, variation=variation)
+        if variation == "draws":
+            job["draws"] = []
         try:
             return next(iter(self._run(job)[0]), None)
         except ManyhandsError:
@@ -98,23 +87,21 @@ class CheckRunner:
         by host; none if a run has failed.
         """
         assert self.ranks is not None
-        job = self._build_reference_job(aligns_draws=False, perturbation=0.0)
+        job = self._build_reference_job(())
         outcomes = self.ranks.run_on_each_host(_describe_for_ranks(job), self._make_folder())
         traces = {host: outcome.trace for host, outcome in outcomes.items() if outcome.trace is not None}
         return traces if len(traces) == len(outcomes) else {}
 
-    def _build_reference_job(self, *, aligns_draws: bool, perturbation: float) -> CheckJob:
+    def _build_reference_job(self, draws: Sequence[DrawsBySite], **settings: Any) -> CheckJob:
         options = {name: self.options[name] for name in ("device", "micro_batches") if name in self.options}
-        job = self._build_job(options | _ONE_PROCESS, aligns_draws=aligns_draws, perturbation=perturbation)
+        job = self._build_job(options | _ONE_PROCESS, aligns_draws=bool(draws), **settings)
         job["is_plain"] = self.is_plain
+        job["draws"] = list(draws)
         return job
 
-    def _build_job(self, options: dict[str, Any], *, aligns_draws: bool, perturbation: float) -> CheckJob:
+    def _build_job(self, options: dict[str, Any], *, aligns_draws: bool, **settings: Any) -> CheckJob:
         weights = self.scratch / ("aligned" if aligns_draws else "weights")
         weights.mkdir(exist_ok=True)
-        settings = RecorderSettings(
-            steps=self.steps, weights_folder=str(weights), leads=False, perturbation=perturbation
-        )
         return CheckJob(
             command=self.command,
             options=options,
@@ -122,7 +109,7 @@ class CheckRunner:
             is_plain=False,
             aligns_draws=aligns_draws,
             draws=[],
-            settings=dataclasses.asdict(settings),
+            settings=dataclasses.asdict(RecorderSettings(self.steps, str(weights), **settings)),
         )
 
     def _make_folder(self) -> Path:
@@ -130,14 +117,6 @@ class CheckRunner:
         folder = self.scratch / str(self.count)  # short, since sockets are created below it
         folder.mkdir()
         return folder
-
-    def _start_dry_run(self, size: int) -> ScriptDryRun:
-        command, folder = list(self.command), self._make_folder()
-        if self.ranks is not None and size > 1:
-            return LaunchedDryRun(command, self.ranks, folder=folder, unprotected=self.unprotected)
-        if self.ranks is not None:
-            self.ranks.extend_deadline()
-        return ScriptDryRun(command, self.facts, scratch=self.scratch, folder=folder, unprotected=self.unprotected)
 
     def _run(self, job: CheckJob) -> tuple[list[Trace], str | None]:
         """Dry-run the script once; return each worker's trace, and any reason to restart with other settings."""
@@ -158,7 +137,7 @@ class CheckRunner:
                 self.warnings.append(value)
             return bool(restarts) or len(traces) == size
 
-        dry_run = self._start_dry_run(size)
+        dry_run = self._create_dry_run(self.scratch, self._make_folder(), is_on_ranks=size > 1)
         try:
             if isinstance(dry_run, LaunchedDryRun):
                 dry_run.run_together(_describe_for_ranks(job), on_report)

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import json
-import tempfile
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands.engine.autostart.record import StartRecord, format_cpus
 from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
-from manyhands.launch.groups.scripts import ScriptStart
-from manyhands.launch.worker_group import start_script_group
 from manyhands.scripts.user_loop.compare.observer import RunMode
 from manyhands.scripts.user_loop.compare.verdict import AccelerationVerdict, ObservedRun, judge_runs
-from manyhands.scripts.user_loop.dry_run.launch import ScriptDryRun, check_system, killing_children, scratch_folder
+from manyhands.scripts.user_loop.dry_run.launch import ScriptDryRun, check_system, open_script_group, scratch_folder
 from manyhands.training.machine_facts import collect_machine_environment
 
 _RUN_NAMES = {
@@ -63,17 +60,14 @@ def compare(
         subject = f"{command[0]} {_RUN_NAMES[mode]}"
         progress(f"running {subject}")
         with scratch_folder() as folder:
-            dry_run = ScriptDryRun(command, facts, scratch=folder, folder=folder, unprotected=unprotected)
+            dry_run = ScriptDryRun(
+                command, facts, scratch=folder, folder=folder, unprotected=unprotected, is_module=is_module
+            )
             settings = json.dumps({"output": str(folder / "output-0")})
             record = StartRecord(role=f"{__package__}.start:prepare", settings=settings, cpus=format_cpus())
-            if mode == "accelerated":
-                record = replace(record, prints="never", folder=tempfile.mkdtemp(dir=folder))
-            start = ScriptStart(dry_run.list_words(is_module=is_module), record)
+            start = dry_run.make_start(record, is_accelerated=mode == "accelerated")
             try:
-                with (
-                    start_script_group(start, "single", 1, threads=0, timeout_s=timeout_s, allocator="plain") as group,
-                    killing_children(group),
-                ):
+                with open_script_group(start, "single", 1, threads=0, timeout_s=timeout_s) as group:
                     group.run_script(
                         f"{__package__}.observer:observe_script", mode, report=on_report, deadline_s=timeout_s
                     )

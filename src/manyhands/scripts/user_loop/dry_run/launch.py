@@ -26,8 +26,9 @@ from manyhands.engine.autostart.record import StartRecord, format_cpus, format_p
 from manyhands.engine.autostart.workspace import discarding
 from manyhands.engine.autostart.workspace.written import DENIED_WRITE, remove_tree
 from manyhands.errors import BadInput, FactoryFailed, WorkerFailed
+from manyhands.launch.groups.process_group import SubprocessGroup
 from manyhands.launch.groups.scripts import ScriptStart
-from manyhands.launch.worker_group import WorkerGroup, start_script_group
+from manyhands.launch.worker_group import start_script_group
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.scripts.user_loop.dry_run import protection
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
@@ -63,29 +64,20 @@ def scratch_folder() -> Iterator[Path]:
         remove_tree(str(folder))
 
 
+@dataclasses.dataclass
 class ScriptDryRun:
     """One run of a script whose workspace is in ``folder``, which is ``scratch`` or lies below it.
 
     ``first_rank`` is the number of its first worker, if other processes start the rest.
     """
 
-    def __init__(
-        self,
-        command: Sequence[str],
-        facts: PlanEnvironment,
-        *,
-        scratch: Path,
-        folder: Path,
-        unprotected: bool,
-        first_rank: int = 0,
-    ) -> None:
-        self._first_rank = first_rank
-        self._command = command
-        self._script = command[0]
-        self._facts = facts
-        self._scratch = scratch
-        self._folder = folder
-        self._unprotected = unprotected
+    command: Sequence[str]
+    facts: PlanEnvironment
+    scratch: Path
+    folder: Path
+    unprotected: bool
+    first_rank: int = 0
+    is_module: bool = False
 
     def run(
         self,
@@ -109,42 +101,40 @@ class ScriptDryRun:
             if on_report(rank, report):
                 raise _DryRunComplete
 
-        plan = resolve_loop_plan(options, self._facts)
-        cpus = "" if ScriptSource(self._script).places_itself else format_cpus()
+        plan = resolve_loop_plan(options, self.facts)
+        cpus = "" if ScriptSource(self.command[0]).places_itself else format_cpus()
         record = StartRecord(cpus=cpus, threads=str(plan.threads), path=format_path())
-        if is_accelerated:
-            record = dataclasses.replace(record, prints="never", folder=tempfile.mkdtemp(dir=self._folder))
-        start = ScriptStart(self.list_words(shares_files=shares_files), record)
         transport = plan.transport if plan.workers > 1 else "single"
-        call = str(self._folder), self._first_rank, f"{job.__module__}:{job.__name__}", list(arguments)
+        call = str(self.folder), self.first_rank, f"{job.__module__}:{job.__name__}", list(arguments)
+        start = self.make_start(record, shares_files=shares_files, is_accelerated=is_accelerated)
         with (
-            start_script_group(
-                start, transport, plan.workers, threads=plan.threads, timeout_s=plan.timeout_s, allocator="plain"
-            ) as group,
-            killing_children(group),
+            open_script_group(start, transport, plan.workers, threads=plan.threads, timeout_s=plan.timeout_s) as group,
             contextlib.suppress(_DryRunComplete),
         ):
             group.run_script(f"{__name__}:run_protected", *call, report=receive, deadline_s=deadline_s)
 
-    def list_words(self, *, is_module: bool = False, shares_files: bool = True) -> list[str]:
-        """Return what follows ``python`` to run the script in a workspace."""
-        return discarding.wrap_words(
-            list_python_words(self._command, is_module=is_module),
-            scratch=self._scratch,
-            folder=self._folder,
+    def make_start(self, record: StartRecord, *, is_accelerated: bool, shares_files: bool = True) -> ScriptStart:
+        """Return how to start the script in a workspace. The keywords are those of `run`."""
+        if is_accelerated:
+            record = dataclasses.replace(record, prints="never", folder=tempfile.mkdtemp(dir=self.folder))
+        words = discarding.wrap_words(
+            list_python_words(self.command, is_module=self.is_module),
+            scratch=self.scratch,
+            folder=self.folder,
             common=f"{glob.escape(tempfile.gettempdir())}/{PREFIX}{os.getpid()}-*",  # where the workers meet
             shares_files=shares_files,
-            unprotected=self._unprotected,
+            unprotected=self.unprotected,
         )
+        return ScriptStart(words, record)
 
     def list_written_files(self) -> set[str]:
         """Return the real paths that the script has meant to write."""
-        return discarding.list_written_files(self._folder)
+        return discarding.list_written_files(self.folder)
 
     def format_output(self, rank: int) -> str:
         """Return the last lines of a worker's output, formatted to be appended to an error message."""
         lines: list[str] = []
-        with contextlib.suppress(OSError), (self._folder / f"output-{rank}").open("rb") as file:
+        with contextlib.suppress(OSError), (self.folder / f"output-{rank}").open("rb") as file:
             file.seek(max(file.seek(0, os.SEEK_END) - LAST_B, 0))
             lines = file.read().decode(errors="replace").strip().splitlines()[-LAST_LINES:]
         return "\n  ".join(["\nIts last output:", *lines]) if lines else ""
@@ -155,10 +145,11 @@ class ScriptDryRun:
 
     def explain(self, error: WorkerFailed, subject: str = "") -> FactoryFailed:
         """Convert a worker's failure into a script error that includes its output and omits manyhands' hook frames."""
+        script = self.command[0]
         reason = error.reason.replace("its script exited with status", "it exited with")  # as from `reject_exit`
-        if self._script.endswith(".py") and os.path.isfile(self._script):
+        if script.endswith(".py") and os.path.isfile(script):
             try:
-                check_script(Path(self._script))
+                check_script(Path(script))
             except BadInput as e:  # Python has stopped before a worker could report that
                 reason = str(e)
         hint = ""
@@ -170,18 +161,21 @@ class ScriptDryRun:
         hooks = re.escape(str(Path(__file__).parent.parent))
         traceback = re.sub(rf'  File "{hooks}.(compare|advise|check|dry_run).*\n(    .*\n)*', "", error.traceback)
         traceback = re.sub(rf'  File "{re.escape(torch_patches.__file__)}.*\n(    .*\n)*', "", traceback)
-        start = max(traceback.find(f'  File "{os.path.abspath(self._script)}"'), 0)
-        return FactoryFailed(subject or self._script, reason + hint + self.format_output(error.rank), traceback[start:])
+        start = max(traceback.find(f'  File "{os.path.abspath(script)}"'), 0)
+        return FactoryFailed(subject or script, reason + hint + self.format_output(error.rank), traceback[start:])
 
 
 @contextlib.contextmanager
-def killing_children(group: WorkerGroup) -> Iterator[None]:
-    """Kill the workers after the block, with all that their scripts have started."""
-    try:
-        yield
-    finally:
-        for pid in group.pids:
-            system.signal_group(pid, "SIGKILL")
+def open_script_group(
+    start: ScriptStart, transport: str, size: int, *, threads: int, timeout_s: float
+) -> Iterator[SubprocessGroup]:
+    """Start workers, and kill them after the block, with all that their scripts have started."""
+    with start_script_group(start, transport, size, threads=threads, timeout_s=timeout_s, allocator="plain") as group:
+        try:
+            yield group
+        finally:
+            for pid in group.pids:
+                system.signal_group(pid, "SIGKILL")
 
 
 def run_protected(member: WorkerContext, folder: str, first_rank: int, job: str, arguments: list[Any]) -> Any:

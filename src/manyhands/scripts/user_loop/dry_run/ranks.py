@@ -70,59 +70,76 @@ class RankOutcome(NamedTuple):
         return next((report["trace"] for report in self.reports if "trace" in report), None)
 
 
+def is_torchrun_rank(facts: PlanEnvironment) -> bool:
+    """Return whether this process is one of several ranks of ``--hosts`` or torchrun."""
+    return facts.launcher == "torchrun" and (facts.launched or 1) > 1
+
+
 def lead_or_serve(
     facts: PlanEnvironment,
-    resolve: Callable[[], ResolvedPlan],
-    lead: Callable[[ResolvedPlan, LaunchedRanks], T],
+    resolve: Callable[[PlanEnvironment], ResolvedPlan],
+    lead: Callable[[ResolvedPlan, PlanEnvironment, LaunchedRanks | None], T],
     *,
     timeout_s: float,
     unprotected: bool,
 ) -> T | None:
-    """Return the result of ``lead`` on rank 0, and None on the other ranks, which serve its requests. Collective."""
-    with connect_ranks(facts, timeout_s=max(timeout_s, 0.0), unprotected=unprotected) as ranks:
-        if (plan := ranks.adopt_plan(resolve)) is None:
-            return None
-        if ranks.rank > 0:
-            ranks.serve()
-            return None
-        with ranks.lead():
-            return lead(plan, ranks)
-
-
-@contextlib.contextmanager
-def connect_ranks(facts: PlanEnvironment, *, timeout_s: float, unprotected: bool) -> Iterator[LaunchedRanks]:
-    """Connect to the launcher's other ranks, for runs that may each take ``timeout_s``. Collective."""
+    """Return the result of ``lead``. Under torchrun this is collective, and the other ranks return None after serving
+    rank 0's runs, which may each take ``timeout_s``. Both functions then get this host's facts without the launcher.
+    """
+    if not is_torchrun_rank(facts):
+        return lead(resolve(facts), facts, None)
+    result = None
+    local = dataclasses.replace(facts, launched=None, launcher=None)
+    timeout_s = max(timeout_s, 0.0)
     comm = get_transport("gloo").join_launcher(timeout_s=timeout_s + 2 * START_TIMEOUT_S)
     with contextlib.closing(comm), scratch_folder() as own:
         hosts = gather_hosts(comm)
         scratch = Path(all_gather_json(str(own), comm)[hosts.index(hosts[comm.rank])])
-        local = dataclasses.replace(facts, launched=None, launcher=None)
-        yield LaunchedRanks(comm, hosts, local, scratch=scratch, timeout_s=timeout_s, unprotected=unprotected)
+        ranks = LaunchedRanks(comm, hosts, local, scratch=scratch, timeout_s=timeout_s, unprotected=unprotected)
+        plan = ranks.adopt_plan(lambda: resolve(local))
+        if plan is not None and comm.rank > 0:
+            ranks.serve()
+        elif plan is not None:
+            with ranks.lead():
+                result = lead(plan, local, ranks)
         with contextlib.suppress(CommunicationError):  # a rank that is through closes its connections
             comm.barrier()
+    return result
 
 
+@dataclasses.dataclass
+class DryRunner:
+    """Starts the dry runs of one command: on this machine, or on the ``ranks`` of a launcher."""
+
+    command: list[str]
+    facts: PlanEnvironment
+    _: dataclasses.KW_ONLY
+    timeout_s: float
+    unprotected: bool = False
+    ranks: LaunchedRanks | None = None
+
+    def _create_dry_run(self, scratch: Path, folder: Path, *, is_on_ranks: bool = False) -> ScriptDryRun:
+        if self.ranks is not None and is_on_ranks:
+            return LaunchedDryRun(self.command, self.ranks, folder=folder, unprotected=self.unprotected)
+        if self.ranks is not None:
+            self.ranks.extend_deadline()
+        return ScriptDryRun(self.command, self.facts, scratch=scratch, folder=folder, unprotected=self.unprotected)
+
+
+@dataclasses.dataclass
 class LaunchedRanks:
     """One rank's side of a command under a launcher. ``hosts`` names each rank's host; ``facts`` describe this one."""
 
-    def __init__(
-        self,
-        comm: Communicator,
-        hosts: list[str],
-        facts: PlanEnvironment,
-        *,
-        scratch: Path,
-        timeout_s: float,
-        unprotected: bool,
-    ) -> None:
-        self.rank = comm.rank
-        self.hosts = hosts
-        self.facts = facts
-        self.scratch = scratch
-        self._comm = comm
-        self._timeout_s = timeout_s
-        self._unprotected = unprotected
-        self._is_first_on_host = hosts.index(hosts[comm.rank]) == comm.rank
+    comm: Communicator
+    hosts: list[str]
+    facts: PlanEnvironment
+    scratch: Path
+    timeout_s: float
+    unprotected: bool
+
+    def __post_init__(self) -> None:
+        self.rank = self.comm.rank
+        self._is_first_on_host = self.hosts.index(self.hosts[self.rank]) == self.rank
         self._transport = "gloo"
         self._threads = 1
         self._sent: set[Path] = set()
@@ -136,10 +153,10 @@ class LaunchedRanks:
             plan = resolve()
         except ManyhandsError as e:
             failure = describe_failure(self.rank, None, e)
-        failures = broadcast_value(self._comm, gather(self._comm, failure))
+        failures = broadcast_value(self.comm, gather(self.comm, failure))
         if plan is not None and not any(failures):
             self._transport = plan.transport
-            self._threads = equalize_threads(plan, self._comm, is_asked=True).threads
+            self._threads = equalize_threads(plan, self.comm, is_asked=True).threads
             return plan
         if self.rank == 0:
             raise_cause(failures if all(failures) else [self._name_host(x) for x in failures if x])
@@ -154,13 +171,13 @@ class LaunchedRanks:
             yield
         except ManyhandsError:
             with contextlib.suppress(CommunicationError):
-                broadcast_value(self._comm, None)
+                broadcast_value(self.comm, None)
             raise
-        broadcast_value(self._comm, None)
+        broadcast_value(self.comm, None)
 
     def extend_deadline(self) -> None:
         """Tell the other ranks to keep waiting, before a run that they have no part in."""
-        broadcast_value(self._comm, {"kind": "wait"})
+        broadcast_value(self.comm, {"kind": "wait"})
 
     def run_together(self, job: RankJob, folder: Path) -> list[RankOutcome]:
         """Run a job with one worker on each rank."""
@@ -176,9 +193,9 @@ class LaunchedRanks:
         files = (self.scratch / request["job"]["sent"]).iterdir() if "sent" in request["job"] else ()
         for path in sorted(set(files) - self._sent):
             data = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8)
-            broadcast_value(self._comm, {"kind": "file", "name": str(path.relative_to(self.scratch)), "data": data})
+            broadcast_value(self.comm, {"kind": "file", "name": str(path.relative_to(self.scratch)), "data": data})
             self._sent.add(path)
-        broadcast_value(self._comm, request)
+        broadcast_value(self.comm, request)
         return [RankOutcome(*outcome) for outcome in self._run(request) or ()]
 
     def _name_host(self, failure: FailureReport) -> FailureReport:
@@ -190,7 +207,7 @@ class LaunchedRanks:
 
     def serve(self) -> None:
         """Carry out rank 0's requests until it has none left."""
-        while (request := broadcast_value(self._comm, None)) is not None:
+        while (request := broadcast_value(self.comm, None)) is not None:
             if request["kind"] == "file" and self._is_first_on_host:
                 path = self.scratch / request["name"]
                 path.parent.mkdir(exist_ok=True)
@@ -209,7 +226,7 @@ class LaunchedRanks:
             self.facts,
             scratch=self.scratch,
             folder=folder,
-            unprotected=self._unprotected,
+            unprotected=self.unprotected,
             first_rank=self.rank,
         )
         reports: list[dict[str, Any]] = []
@@ -221,17 +238,17 @@ class LaunchedRanks:
             reports.append(report)
             if next(iter(report)) not in ("stranded", *job["interim"]):
                 has_waited = True
-                self._comm.barrier()  # before the child is killed: the other workers may still need it for their step
+                self.comm.barrier()  # before the child is killed: the other workers may still need it for their step
             return has_waited
 
         try:
             if is_together or self._is_first_on_host:
                 dry_run.run(
                     run_joined_job if is_together else import_object(job["function"], kind="job"),
-                    [job["function"], arguments, self._transport, self._timeout_s] if is_together else arguments,
+                    [job["function"], arguments, self._transport, self.timeout_s] if is_together else arguments,
                     options={"workers": 1, "threads": self._threads},
                     on_report=on_report,
-                    deadline_s=self._timeout_s,
+                    deadline_s=self.timeout_s,
                     is_accelerated=job.get("is_accelerated", False),
                 )
         except ManyhandsError as e:
@@ -239,11 +256,11 @@ class LaunchedRanks:
                 raise
             failure = self._describe_failure(e, is_stranded=any("stranded" in report for report in reports))
         if not has_waited:
-            self._comm.barrier()
+            self.comm.barrier()
         reports = [report for report in reports if "stranded" not in report]
         # torch's warnings about the store come from joining, and not from the script.
         output = "\n".join(line for line in dry_run.format_output(self.rank).split("\n") if "[c10d]" not in line)
-        return gather(self._comm, [reports, failure, output])
+        return gather(self.comm, [reports, failure, output])
 
     def _describe_failure(self, error: ManyhandsError, *, is_stranded: bool) -> FailureReport:
         if not isinstance(error, WorkerFailed):
@@ -265,7 +282,7 @@ class LaunchedDryRun(ScriptDryRun):
         """Run the job to its end on all ranks, and then pass their reports to ``on_report``. Raise the cause of their
         failures, unless it has returned True for one.
         """
-        self._outcomes = self._ranks.run_together(job, self._folder)
+        self._outcomes = self._ranks.run_together(job, self.folder)
         is_complete = False
         for rank, outcome in enumerate(self._outcomes):
             for report in outcome.reports:
