@@ -60,10 +60,13 @@ INTERRUPTED_FOLDER = "interrupted"
 
 
 @dataclass
-class SaveHistory:
-    """What a worker remembers between its calls of `save` and `load`."""
+class SaveContext:
+    """The objects of one training, and what a worker remembers between its calls of `save` and `load`."""
 
-    out: Path | None = None  # the folder of its log, which is copied with each checkpoint
+    coordinator: Coordinator
+    others: Sequence[Any]  # schedulers and the like
+    device: str
+    out: Path | None  # the folder of its log, which is copied with each checkpoint
     lineage: Lineage = field(default_factory=begin_lineage)  # of the training
     by_folder: dict[str, Lineage] = field(default_factory=dict)  # each folder holds a run; rank 0's are stored
     warned: set[str] = field(default_factory=set)  # as in `HostFolders`
@@ -71,21 +74,13 @@ class SaveHistory:
 
 
 def save(
-    coordinator: Coordinator,
-    others: Sequence[Any],
-    folder: Path,
-    values: Mapping[str, Any],
-    device: str,
-    keep: int | None,
-    *,
-    resumed: bool,
-    history: SaveHistory,
-    is_requested: bool = True,
+    saves: SaveContext, folder: Path, values: Mapping[str, Any], keep: int | None, *, resumed: bool, is_requested: bool
 ) -> Path:
-    """Write a checkpoint into ``folder``; ``others`` are schedulers and the like. Collective.
+    """Write a checkpoint into ``folder``. Collective.
 
     A restart counts only on a checkpoint that ``is_requested`` by the script.
     """
+    coordinator = saves.coordinator
     comm, learners = coordinator.comm, coordinator.learners
     _check_prepared(coordinator, "save")
     coordinator.announce(Event.SAVE)
@@ -99,15 +94,16 @@ def save(
                 kind=format_optimizer_name(learner.optimizer), options=groups, steps=learner.steps
             )
             collect = functools.partial(run_state.collect, learner.worker, learner.strategy, schedule=None)
-            common = comm.run_on_survivors(functools.partial(collect, device=device, since=[0, 0], gather=gather_state))
+            collect = functools.partial(collect, device=saves.device, since=[0, 0], gather=gather_state)
+            common = comm.run_on_survivors(collect)
             if common is not None:
                 states.append({**entries, **common})
-            if "initial_lr" in groups[0] and not any(hasattr(other, "optimizer") for other in others):
+            if "initial_lr" in groups[0] and not any(hasattr(other, "optimizer") for other in saves.others):
                 message = "the scheduler is not saved, because worker.prepare() has not got it"
                 coordinator.warn_main("scheduler", message)
     model = combine_models(coordinator).state_dict()
     step, contents = learners[0].steps, None
-    is_new = not resumed and os.path.abspath(folder) not in history.by_folder
+    is_new = not resumed and os.path.abspath(folder) not in saves.by_folder
 
     def prepare() -> None:
         nonlocal contents
@@ -116,13 +112,13 @@ def save(
         loop = UserLoopEntries(
             optimizers=states[1:],
             loaders=[passes.state_dict() for passes in coordinator.loaders],
-            others=[other.state_dict() for other in others],
+            others=[other.state_dict() for other in saves.others],
             values=dict(values),
             draws_alike=coordinator.random.are_identical,
         )
-        if (key := os.path.abspath(folder)) not in history.by_folder:
-            history.by_folder[key] = branch_lineage(history.lineage, list_entries(folder / "checkpoints")[0][:1])
-        lineage = history.by_folder[key]
+        if (key := os.path.abspath(folder)) not in saves.by_folder:
+            saves.by_folder[key] = branch_lineage(saves.lineage, list_entries(folder / "checkpoints")[0][:1])
+        lineage = saves.by_folder[key]
         whole: UserLoopState = {**states[0], "loop": loop, "lineage": lineage}
         contents = checkpoint.encode_contents(step, model=model, state=whole, ema=None, holes=False)
 
@@ -130,21 +126,21 @@ def save(
         prepare()
         assert contents is not None
         if is_new:
-            _keep_other_run(folder, history.by_folder[os.path.abspath(folder)]["run"])
+            _keep_other_run(folder, saves.by_folder[os.path.abspath(folder)]["run"])
         path = checkpoint.write(folder / "checkpoints", contents)
         checkpoint.prune(folder / "checkpoints", step, keep, None)
         return str(path)
 
     def write_on_all_hosts(group: Communicator) -> tuple[Path, list[int]]:
-        with observe_if_launched(group, folder, history.warned) as folders:
+        with observe_if_launched(group, folder, saves.warned) as folders:
             if folders is None or folders.is_shared:
                 path = Path(decide_on_rank_zero(group, write))
-                _copy_log(group, history, source=0)
+                _copy_log(group, saves, source=0)
                 return path, []
             with reject_together(group):
-                _check_host_folders(folders, history)
+                _check_host_folders(folders, saves)
             decide_on_rank_zero(group, prepare)
-            own = history.by_folder.get(os.path.abspath(folder))
+            own = saves.by_folder.get(os.path.abspath(folder))
             run = folders.all_gather(own and own["run"])[0]
             if folders.is_keeper and is_new:
                 _keep_other_run(folder, run)
@@ -152,7 +148,7 @@ def save(
             if written.writer is None:
                 raise written.make_error(folders)
             if written.writer == 0:  # otherwise the log may be incomplete
-                _copy_log(group, history, source=0)
+                _copy_log(group, saves, source=0)
             errors = copies.copy_to_other_hosts(folders, written, keep=keep)
             folders.warn(errors)
             return checkpoint.get_checkpoint_path(folder / "checkpoints", written.step), folders.list_lacking(errors)
@@ -199,20 +195,20 @@ def observe_if_launched(comm: Communicator, folder: Path | None, warned: set[str
         yield folders and dataclasses.replace(folders, warned=warned)
 
 
-def _copy_log(comm: Communicator, history: SaveHistory, *, source: int) -> None:
+def _copy_log(comm: Communicator, saves: SaveContext, *, source: int) -> None:
     """Copy the log that rank ``source`` has to the other hosts that were given a folder for it. Collective."""
-    with observe_if_launched(comm, history.out, history.warned) as folders:
+    with observe_if_launched(comm, saves.out, saves.warned) as folders:
         if folders is not None and (keeper := folders.keepers[source]) is not None:
             folders.warn(copies.copy_files(folders, (METRICS, EVENTS), source=keeper))
 
 
-def _check_host_folders(folders: HostFolders, history: SaveHistory) -> None:
+def _check_host_folders(folders: HostFolders, saves: SaveContext) -> None:
     """Before the first save into a folder, reject a foreign run on any host, unless rank 0 has it. Collective."""
     key = os.path.abspath(folders.own)
-    if folders.all_gather(key in history.by_folder)[0]:
+    if folders.all_gather(key in saves.by_folder)[0]:
         return
     surveys = survey_folders(folders.comm, folders.own if folders.is_keeper else None)
-    lineage = branch_lineage(history.lineage, [entry for found in surveys for entry in found.entries[:1]])
+    lineage = branch_lineage(saves.lineage, [entry for found in surveys for entry in found.entries[:1]])
     known = {lineage["run"], *(entry.lineage["run"] for entry in surveys[0].entries)}
     for rank, found in enumerate(surveys):
         if found.entries and found.entries[0].lineage["run"] not in known:
@@ -220,7 +216,7 @@ def _check_host_folders(folders: HostFolders, history: SaveHistory) -> None:
                 f"worker.save() into {folders.paths[rank]}, which on host {folders.hosts[rank]} holds another run "
                 f"({found.entries[0].name}). Continue that with worker.load(), remove it, or choose another folder."
             )
-    history.by_folder[key] = lineage
+    saves.by_folder[key] = lineage
 
 
 def _check_folder(folder: Path, step: int, *, resumed: bool) -> None:
@@ -243,52 +239,42 @@ def _check_folder(folder: Path, step: int, *, resumed: bool) -> None:
         )
 
 
-def load(
-    coordinator: Coordinator,
-    others: Sequence[Any],
-    folder: Path,
-    device: str,
-    *,
-    missing_ok: bool,
-    history: SaveHistory,
-) -> dict[str, Any]:
+def load(saves: SaveContext, folder: Path, *, missing_ok: bool) -> dict[str, Any]:
     """Continue from the newest good checkpoint in ``folder``; return the values that were saved with it. Collective."""
+    coordinator = saves.coordinator
     _check_prepared(coordinator, "load")
     coordinator.announce(Event.LOAD)
-    loaded = coordinator.comm.run_on_survivors(
-        lambda group: _load_newest(group, folder, history, missing_ok=missing_ok)
-    )
+    loaded = coordinator.comm.run_on_survivors(lambda group: _load_newest(group, folder, saves, missing_ok=missing_ok))
     values = {}
     step = None  # also for the mere weights of another run
-    if loaded is not None and _is_behind_interruption(coordinator, loaded, folder, history):
+    if loaded is not None and _is_behind_interruption(saves, loaded, folder):
         values, step = dict(loaded.state["loop"]["values"]), coordinator.step
-        history.by_folder[os.path.abspath(folder)] = continue_lineage(loaded)
+        saves.by_folder[os.path.abspath(folder)] = continue_lineage(loaded)
         coordinator.warn_main(
             f"behind {folder}", f"the script goes on from step {step}, since {folder} has only step {loaded.step}"
         )
     elif loaded is not None:
-        values = _restore(coordinator, others, loaded, device)
-        history.is_from_interruption = folder.name.startswith(INTERRUPTED_FOLDER)
+        values = _restore(saves, loaded)
+        saves.is_from_interruption = folder.name.startswith(INTERRUPTED_FOLDER)
         if is_from_user_loop(loaded.state):
-            history.lineage = history.by_folder[os.path.abspath(folder)] = continue_lineage(loaded)
+            saves.lineage = saves.by_folder[os.path.abspath(folder)] = continue_lineage(loaded)
             step = loaded.step
     notify_supervisor("loaded", step=step, folder=str(folder))
     return values
 
 
-def _is_behind_interruption(
-    coordinator: Coordinator, loaded: checkpoint.Checkpoint, folder: Path, history: SaveHistory
-) -> bool:
+def _is_behind_interruption(saves: SaveContext, loaded: checkpoint.Checkpoint, folder: Path) -> bool:
     """Return whether a script that loads both its own checkpoint and that of Ctrl-C before training has the newer."""
-    has_both = bool(history.by_folder) and history.is_from_interruption != folder.name.startswith(INTERRUPTED_FOLDER)
+    coordinator = saves.coordinator
+    has_both = bool(saves.by_folder) and saves.is_from_interruption != folder.name.startswith(INTERRUPTED_FOLDER)
     return has_both and not coordinator.passes and is_from_user_loop(loaded.state) and loaded.step < coordinator.step
 
 
 def _load_newest(
-    comm: Communicator, folder: Path, history: SaveHistory, *, missing_ok: bool
+    comm: Communicator, folder: Path, saves: SaveContext, *, missing_ok: bool
 ) -> checkpoint.Checkpoint | None:
     """Load the newest good checkpoint that any host has in ``folder``, on all ranks. Collective."""
-    with observe_if_launched(comm, folder, history.warned) as folders, contextlib.ExitStack() as spares:
+    with observe_if_launched(comm, folder, saves.warned) as folders, contextlib.ExitStack() as spares:
         where = str(folder) if folders is None else f"{folder} on any host ({join_distinct(folders.hosts)})"
         if folders is None or folders.is_shared:
             own_folder = None if folders is None else locate_checkpoints(folder)
@@ -296,7 +282,7 @@ def _load_newest(
         elif (fetched := fetch_newest(folders, (), spares)) is not None:
             loaded = run_state.load_fetched(fetched.path)
             if is_from_user_loop(loaded.state):
-                _copy_log(comm, history, source=fetched.source)
+                _copy_log(comm, saves, source=fetched.source)
             comm.barrier()  # another rank may still be reading a spare folder
         else:
             loaded = None
@@ -308,10 +294,9 @@ def _load_newest(
     return loaded
 
 
-def _restore(
-    coordinator: Coordinator, others: Sequence[Any], loaded: checkpoint.Checkpoint, device: str
-) -> dict[str, Any]:
+def _restore(saves: SaveContext, loaded: checkpoint.Checkpoint) -> dict[str, Any]:
     """Put a checkpoint's state into the prepared objects; return the values that were saved with it. Collective."""
+    coordinator = saves.coordinator
     comm, learners = coordinator.comm, coordinator.learners
     model = combine_models(coordinator)
     check_same_model(model.state_dict(), loaded.model, source=loaded.path)
@@ -326,7 +311,7 @@ def _restore(
     )
     optimizers = [learner.optimizer for learner in learners]
     now = _describe_contents(
-        map(format_optimizer_name, optimizers), [o.param_groups for o in optimizers], coordinator.loaders, others
+        map(format_optimizer_name, optimizers), [o.param_groups for o in optimizers], coordinator.loaders, saves.others
     )
     if saved != now:
         raise BadInput(
@@ -337,7 +322,7 @@ def _restore(
         model.load_state_dict(loaded.model)
         comm.barrier()
         # Also on another number of workers, worker 0 continues with its random numbers, which shuffle later epochs.
-        random_state.restore(state["ranks"][0]["generators"], device, own_process=True)
+        random_state.restore(state["ranks"][0]["generators"], saves.device, own_process=True)
         are_alike = loop.get("draws_alike", False)
         coordinator.random.adopt(are_alike=are_alike)
         if not are_alike:
@@ -351,13 +336,14 @@ def _restore(
                 )
             learner.worker.reset_derived_state()
             restore = functools.partial(
-                run_state.restore, own, learner.worker, learner.strategy, schedule=None, device=device
+                run_state.restore, own, learner.worker, learner.strategy, schedule=None, device=saves.device
             )
             comm.run_on_survivors(restore)
             run_state.set_hyperparameters(learner.optimizer, own["options"])
             learner.steps = own["steps"]
             mark_stepped(learner.optimizer)  # its scheduler may be the next to step
-        for holder, stored in zip([*coordinator.loaders, *others], [*loop["loaders"], *loop["others"]], strict=True):
+        holders = [*coordinator.loaders, *saves.others]
+        for holder, stored in zip(holders, [*loop["loaders"], *loop["others"]], strict=True):
             holder.load_state_dict(_restore_counters(holder.state_dict(), stored))
         comm.step = loaded.step
         coordinator.random.adopt(are_alike=are_alike)

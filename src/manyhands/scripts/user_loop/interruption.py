@@ -11,7 +11,7 @@ from pathlib import Path
 
 from manyhands.errors import OutOfStep
 from manyhands.launch.hosts.files.names import iter_alternatives
-from manyhands.scripts.user_loop.checkpoints import INTERRUPTED_FOLDER, SaveHistory
+from manyhands.scripts.user_loop.checkpoints import INTERRUPTED_FOLDER, SaveContext
 from manyhands.scripts.user_loop.coordination.coordinator import Coordinator
 from manyhands.scripts.user_loop.coordination.messages import Event
 from manyhands.training.checkpoints.checkpoint import MODEL_FILE
@@ -21,18 +21,17 @@ from manyhands.training.json_collectives import broadcast_value
 MAX_MEETINGS = 3
 
 
-def save_interrupted(
-    coordinator: Coordinator, history: SaveHistory, saved_step: int, save: Callable[[Path], Path]
-) -> bool:
-    """Save below ``history.out`` unless the present step is saved; return whether it is saved now. Collective."""
-    if history.out is None or not coordinator.learners or coordinator.alone:
+def save_interrupted(saves: SaveContext, saved_step: int, save: Callable[[Path], Path]) -> bool:
+    """Save below ``saves.out`` unless the present step is saved; return whether it is saved now. Collective."""
+    coordinator = saves.coordinator
+    if saves.out is None or not coordinator.learners or coordinator.alone:
         return False
     try:
         _meet(coordinator)
-        name = _choose_name(history.out, history) if coordinator.step != saved_step else None
+        name = _choose_name(saves.out, saves) if coordinator.step != saved_step else None
         if (name := broadcast_value(coordinator.comm, name)) is None:
             return True
-        path = save(folder := history.out / name)
+        path = save(folder := saves.out / name)
     except Exception as e:
         coordinator.warn_main("interrupted", f"the interrupted training could not be saved: {e}")
         return False
@@ -56,7 +55,7 @@ def _meet(coordinator: Coordinator) -> None:
             return
 
 
-def _choose_name(out: Path, history: SaveHistory) -> str:
+def _choose_name(out: Path, saves: SaveContext) -> str:
     """Return the folder from which this training has continued, or else the first that is free."""
     names = iter_alternatives(INTERRUPTED_FOLDER)
-    return next(name for name in names if os.path.abspath(out / name) in history.by_folder or not (out / name).exists())
+    return next(name for name in names if os.path.abspath(out / name) in saves.by_folder or not (out / name).exists())

@@ -4,29 +4,41 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, TypeVarTuple, overload
+from typing import Any, TypeVar, TypeVarTuple, cast, overload
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from manyhands._internal.renamed import keep_old_names
+from manyhands._internal.tensor_trees import list_tensors
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands._internal.wrapping import wrap_for
 from manyhands.communication.communicator import Communicator
 from manyhands.engine.acceleration import yield_to_worker
 from manyhands.engine.patches.clipping import use_native_clipping
 from manyhands.engine.tape import BACKWARD_ARGUMENTS, interception
 from manyhands.errors import BadInput, PeerLost
+from manyhands.launch.hosts.files.barrier import has_other_hosts, share_files
+from manyhands.launch.transfer.messages import decode, encode
+from manyhands.parallel.strategies.common.step_sync import all_gather_json
+from manyhands.scripts.user_loop import checkpoints
 from manyhands.scripts.user_loop.coordination.async_coordinator import AsyncCoordinator
-from manyhands.scripts.user_loop.coordination.messages import Event
+from manyhands.scripts.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, MessageT, ReduceMessage
 from manyhands.scripts.user_loop.coordination.sync_coordinator import SyncCoordinator
+from manyhands.scripts.user_loop.interruption import save_interrupted
+from manyhands.scripts.user_loop.loading.batch_rows import join_rows
+from manyhands.scripts.user_loop.loading.batch_tracker import FillerUsage
 from manyhands.scripts.user_loop.loading.prepared_loader import DividedLoader
 from manyhands.scripts.user_loop.losses.terms import LossTerm
 from manyhands.scripts.user_loop.partial_results import PartialResults
 from manyhands.scripts.user_loop.prepare import PreparedObjects
 from manyhands.scripts.user_loop.progress import LoopProgress
+from manyhands.scripts.user_loop.run import signals
 from manyhands.scripts.user_loop.step.torch_hooks import (
     BackwardCall,
     GradFn,
@@ -37,8 +49,9 @@ from manyhands.scripts.user_loop.step.torch_hooks import (
     intercept_value_clipping,
 )
 from manyhands.scripts.user_loop.step.unprepared import patch_update_bn
+from manyhands.scripts.user_loop.step_times import LoopReport
 from manyhands.scripts.user_loop.survival import restart_for
-from manyhands.scripts.user_loop.worker_records import WorkerRecords
+from manyhands.training.json_collectives import all_gather_values
 from manyhands.training.plan import PlanEnvironment, ResolvedPlan
 
 T = TypeVar("T")
@@ -52,7 +65,7 @@ _PARTIAL_SUMS = (
 
 
 @keep_old_names(agree="synchronize", first="main_first", main="is_main", note="log", start_over="reset")
-class LoopWorker(WorkerRecords):
+class LoopWorker:
     """The handle that `mh.join` returns, through which a script's own training loop works with the other workers. It
     closes when the script ends, or at the end of a ``with`` block. ``rank``, ``size``, ``is_main`` and ``device``
     identify this worker.
@@ -100,7 +113,9 @@ class LoopWorker(WorkerRecords):
         )
         self._prepared = PreparedObjects(self.coordinator, self._facts, closing)
         self._progress.begin_training(self.coordinator, self._results)
-        self._begin_records()
+        others = self._prepared.others
+        self._saves = checkpoints.SaveContext(self.coordinator, others, str(self.device), self._progress.out)
+        self._sent_before_B = self._count_sent_B()
         closing.enter_context(intercept_backward(self.coordinator.backward))
         if plan.engine in ("auto", "native") and self._prepared.native is None:
             closing.enter_context(use_native_clipping())
@@ -195,7 +210,7 @@ class LoopWorker(WorkerRecords):
     ) -> None:
         """Call ``loss.backward()``, declaring how the loss combines over workers. Collective.
 
-        - ``count``: the loss is a mean of so many values on this worker, such as ``mask.sum()``
+        - ``count``: the loss is a mean of this number of values on this worker, such as ``mask.sum()``
         - ``reduction``: it is a ``sum`` over samples, or a ``mean`` over them
 
         Constant factors may be part of the loss. For terms that count differently, call this once for each, with
@@ -229,6 +244,218 @@ class LoopWorker(WorkerRecords):
             yield
         finally:
             self.coordinator.accumulating = before
+
+    # -- waiting for the other workers, and combining values with them ---------------------------------------------
+
+    def barrier(self) -> None:
+        """Wait for all workers. With ``--hosts``, each then sees the files that the others have written. Collective."""
+        self._wait_and_share_files(Event.BARRIER)
+
+    def _wait_and_share_files(self, event: Event) -> None:
+        self._announce(event)
+        comm = self._comm
+
+        def gather(value: Any) -> list[Any]:
+            with comm.count_as("control"):
+                return [x for rank, x in enumerate(all_gather_json(value, comm)) if rank not in comm.lost_ranks]
+
+        for warning in share_files(gather) if has_other_hosts() else ():
+            self.coordinator.warn_main(warning, warning)
+
+    @contextlib.contextmanager
+    def main_first(self) -> Iterator[None]:
+        """Run the block on worker 0 first, for instance to download data, and then on the others. Collective."""
+        if self.coordinator.alone:
+            yield
+            return
+        if not self.is_main:
+            self._wait_and_share_files(Event.MAIN_FIRST)
+        self.coordinator.alone = True
+        try:
+            yield
+        finally:
+            self.coordinator.alone = False
+        if self.is_main:
+            self._wait_and_share_files(Event.MAIN_FIRST)
+
+    def any(self, flag: object) -> bool:
+        """Return whether ``flag`` is true on any worker: ``if worker.any(loss < 0.1): break``. Collective."""
+        return any(call.flag for call in self._gather_messages(Event.ANY, AnyMessage(bool(flag))))
+
+    def mean(self, x: T) -> T:
+        """Average a number or tensor over the workers, without a gradient. Collective.
+
+        Within a pass over a prepared loader, each worker counts by its samples of the current batch. After a pass
+        with unequal shares, it counts by its part of that pass.
+        """
+        return self._reduce(Event.MEAN, x, self.coordinator.loaders.weight_for_mean)
+
+    def sum(self, x: T) -> T:
+        """Sum a number or tensor over the workers: ``worker.sum(correct) / len(loader.dataset)``. Collective.
+
+        If a batch has fewer samples than there are workers, some get a copy. A value about such copies alone is left
+        out. A count that has added them to other samples cannot be corrected; then this warns, and `gather` is exact.
+        """
+        total = self._reduce(Event.SUM, x, None)
+        self.coordinator.losses.note_total(total)
+        return total
+
+    def _reduce(self, event: Event, x: T, weight: float | None) -> T:
+        loaders, group = self.coordinator.loaders, self.coordinator.replicas
+        fillers = loaders.find_fillers() if weight is None else FillerUsage(only=False, mixed=False)
+        value = torch.as_tensor(x, dtype=torch.float64).detach().to("cpu", copy=True).contiguous()
+        message = ReduceMessage(
+            numel=value.numel(),
+            evaluation=loaders.identify_evaluation(),
+            has_only_fillers=fillers.only,
+            has_mixed_fillers=fillers.mixed,
+        )
+        calls = self._gather_messages(event, message)
+        if len(sizes := {int(call.numel) for call in calls}) > 1:
+            raise BadInput(f"The script {event!s} with {sorted(sizes)} numbers: all need as many. Use worker.gather().")
+        if self.is_main:
+            loaders.check_same_evaluation(call.evaluation for call in calls)
+        if self.is_main and any(call.has_mixed_fillers for call in calls):
+            self.coordinator.warn_once(
+                "fillers",
+                "worker.sum() after a batch with too few samples for all workers: some got a copy of another's "
+                "samples, so a count over the pass is not exact. Collect one value for each sample and use "
+                "worker.gather(values), which has each sample once, or leave that loader unprepared",
+            )
+        if self.is_main and loaders.current is None and any(call.has_only_fillers for call in calls):
+            self.coordinator.warn_once(
+                "only fillers",
+                "every batch of the last pass had fewer samples than there are workers, so worker.sum() leaves out the "
+                "workers that had only copies, until the next pass. For other sums use sum(worker.gather(value))",
+            )
+        repeats = fillers.only or (self.plan.strategy.uses_whole_batch and group.rank > 0)
+        with group.count_as("consensus"):
+            group.all_reduce(value.zero_() if repeats and weight is None else value, weight=weight).wait()
+        restart_for(self._results.note_total(event.name.lower(), loaders), self._comm)
+        result: Any = value.numpy() if isinstance(x, np.ndarray) else value.tolist()
+        if isinstance(x, Tensor):
+            whole = torch.int64 if weight is None else torch.get_default_dtype()
+            result = value.to(x.device, x.dtype if x.is_floating_point() else whole)
+        return cast(T, int(result) if isinstance(x, int) and weight is None else result)
+
+    def gather(self, x: Any) -> Any:
+        """Join the workers' tensors or lists, without gradients; tuples and dicts entry by entry. Collective.
+
+        With one row for each sample of the current batch, or of the whole pass that has just ended, the result has each
+        sample once, in the loader's order. Single values give a list or tensor with one entry a worker.
+        """
+        loaders, group = self.coordinator.loaders, self.coordinator.replicas
+        calls = self._gather_messages(Event.GATHER, GatherMessage(loaders.identify_evaluation()))
+        if self.is_main:
+            loaders.check_same_evaluation(call.evaluation for call in calls)
+        ended = loaders.newest is not None and not loaders.newest.running
+        filler = not ended and loaders.current is not None and not loaders.current.own
+        try:
+            own = [decode(encode(tree_map_only(np.ndarray, torch.tensor, x))), loaders.list_row_counts(), filler]
+        except TypeError as e:
+            raise BadInput(f"worker.gather() of a {type(x).__name__}: {e}") from None
+        everybody = [own] if self.plan.strategy.uses_whole_batch else all_gather_values(group, own)
+        result = join_rows(*zip(*everybody, strict=True))
+        restart_for(self._results.check_gathered(own[0], result, loaders), self._comm)
+        device = next((leaf.device for leaf in list_tensors(x)), None)
+        return tree_map_only(Tensor, lambda t: t.numpy() if device is None else t.to(device), result)
+
+    def synchronize(self) -> None:
+        """Give every worker's model the weights and buffers combined over all workers, to evaluate or save it.
+        Collective.
+
+        The end of a pass over a prepared loader does this by itself. Training continues as it would have without it.
+        """
+        self._check_open("synchronize")
+        self.coordinator.synchronize()
+
+    def _announce(self, event: Event) -> None:
+        self._check_open(event.name.lower())
+        self.coordinator.announce(event)
+
+    def _gather_messages(self, event: Event, message: MessageT) -> list[MessageT]:
+        self._check_open(event.name.lower())
+        return [call for call in self.coordinator.announce(event, message=message) if call is not None]
+
+    def _check_open(self, method: str) -> None:
+        if self.closed:
+            raise BadInput(f"worker.{method}() after the worker was closed. Call mh.join() again.")
+
+    # -- checkpoints, metrics and times ----------------------------------------------------------------------------
+
+    def save(self, folder: str | os.PathLike[str], /, *, keep: int | None = 3, **values: Any) -> Path:
+        """Write a checkpoint of all that was prepared, the random states and the strategy's state. Collective.
+
+        ``values`` are saved with it, and `load` returns them. The newest ``keep`` checkpoints stay in the folder (None:
+        all). Gradients are not saved, so call it after a step. Returns the checkpoint's own folder.
+        """
+        self._check_open("save")
+        return self._save(folder, values, keep)
+
+    def _save(self, folder: str | os.PathLike[str], values: dict[str, Any], keep: int | None) -> Path:
+        self._prepared.unprepared.check_saved()
+        with self._progress.pause_for_save():
+            resumed = bool(self._progress.resumed_step)
+            path = checkpoints.save(
+                self._saves, Path(folder), values, keep, resumed=resumed, is_requested=not self.closed
+            )
+        for passes in self.coordinator.loaders:
+            passes.note_save()
+        self._progress.note_save(os.fspath(folder), path)
+        return path
+
+    def load(self, folder: str | os.PathLike[str], *, missing_ok: bool = False) -> dict[str, Any]:
+        """Continue from the newest checkpoint in ``folder``, on any number of workers; return its values. Collective.
+
+        The next pass over a loader begins where the saved one stood. With ``missing_ok``, a folder without a checkpoint
+        changes nothing. Of a checkpoint of `mh.train`, only the weights are loaded, and no values are returned.
+        """
+        self._check_open("load")
+        self._prepared.unprepared.release_models()
+        step_before = self.coordinator.step
+        values = checkpoints.load(self._saves, Path(folder), missing_ok=missing_ok)
+        self._sent_before_B = self._count_sent_B()
+        has_changed_step = self.coordinator.step != step_before
+        self._progress.note_load(
+            os.fspath(folder), self._count_epochs(), has_changed_step=has_changed_step, missing_ok=missing_ok
+        )
+        return values
+
+    def _save_interrupted(self) -> bool:
+        return signals.interrupted.is_set() and save_interrupted(
+            self._saves, self._progress.saved_step, lambda folder: self._save(folder, {}, None)
+        )
+
+    def log(self, **values: Any) -> None:
+        """Log worker 0's metrics for this step to ``metrics.jsonl`` and TensorBoard, in `join`'s folder ``out``."""
+        self._check_open("log")
+        if not self.is_main:
+            return
+        plain: dict[str, Any] = {
+            name: x.tolist() if isinstance(x, Tensor | np.generic | np.ndarray) else x for name, x in values.items()
+        }
+        self._progress.log_metrics(plain)
+
+    def report(self) -> LoopReport:
+        """Return a breakdown of this worker's step time, with advice: ``print(worker.report())``."""
+        steps = self.coordinator.step - (self._progress.resumed_step or 0)
+        sent_B = self._count_sent_B() - self._sent_before_B
+        return LoopReport(
+            strategy=str(self.plan.strategy),
+            workers=self._comm.size - len(self._comm.lost_ranks),
+            transport=self.plan.transport,
+            steps=self.coordinator.step,
+            global_batch=self.coordinator.global_batch,
+            sent_B_per_step=sent_B / max(steps, 1),
+            **self.coordinator.times.summarize(),
+        )
+
+    def _count_epochs(self) -> int:
+        loaders = self.coordinator.loaders[self._prepared.first_loader :]
+        return max((passes.epoch + passes.is_over for passes in loaders), default=0)
+
+    def _count_sent_B(self) -> int:
+        return sum(self._comm.counters.sent_B(purpose) for purpose in ("step", "cut"))
 
     # -- shutdown --------------------------------------------------------------------------------------------------
 
