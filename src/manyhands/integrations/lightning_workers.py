@@ -8,7 +8,7 @@ import socket
 import sys
 import types
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -213,8 +213,7 @@ class WorkerStrategyMixin:
             raise BadInput(f"reduce_op={reduce_op!r} is not supported. Use one of: {', '.join(_REDUCTIONS)}.")
         return _REDUCTIONS[name](self.all_gather(tensor, group)) if isinstance(tensor, Tensor) else tensor
 
-    @contextlib.contextmanager
-    def _patch_metric_sync(self, is_partial: Callable[[Metric], bool]) -> Iterator[None]:
+    def _patch_metric_sync(self, is_partial: Callable[[Metric], bool]) -> contextlib.AbstractContextManager[Any]:
         """Make torchmetrics reduce the workers' states inside the context; by itself it supports only
         torch.distributed.
         """
@@ -230,8 +229,7 @@ class WorkerStrategyMixin:
             available = distributed_available or functools.partial(is_partial, metric)
             plain(metric, dist_sync_fn or self._all_gather_tensors, process_group, should_sync, available)
 
-        with patch.object(Metric, "sync", sync):
-            yield
+        return patch.object(Metric, "sync", sync)
 
     # -- loaders and optimizers ------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from manyhands._internal.host import cpus
 
 #: How often a training looks at the others, and how often it may change its threads, after which it records again.
 LOOK_EVERY_S, SHARE_EVERY_S = 0.1, 1.0
-#: A training counts for at least so long after a step, and for so many times the length of that step.
+#: A training counts for at least `MIN_BUSY_S` after a step, and for `BUSY_STEPS` times the length of that step.
 MIN_BUSY_S, BUSY_STEPS = 2.0, 3
 THREAD_VARIABLES = "OMP_NUM_THREADS", "MKL_NUM_THREADS"
 
@@ -57,7 +57,7 @@ class CoreShares:
             return max(x.busy_until_s for x in self._trainings.values())
 
     def take_share(self, now_s: float, processes: int) -> None:
-        """Give this thread its part of the cores, after `note_step`, while so many processes train."""
+        """Give this thread its part of the cores, after `note_step`, while a number of ``processes`` train."""
         own = self._trainings[thread := threading.current_thread()]
         is_chosen = torch.get_num_threads() != own.threads or any(map(os.environ.get, THREAD_VARIABLES))
         if is_chosen or now_s - own.shared_s < SHARE_EVERY_S:

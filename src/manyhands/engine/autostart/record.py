@@ -64,7 +64,7 @@ class StartRecord:
 
 
 def _set_thread_variables(variables: dict[str, str], threads: str) -> None:
-    """Give a process's libraries so many threads. MKL and OpenBLAS follow OpenMP's variable unless they have their own.
+    """Set the threads of a process's libraries. MKL and OpenBLAS follow OpenMP's variable unless they have their own.
 
     Those are not added, since they would overrule a script that sets ``OMP_NUM_THREADS`` itself.
     """

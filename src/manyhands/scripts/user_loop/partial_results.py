@@ -61,7 +61,8 @@ class PartialResults:
         if not self._has_loss:
             return ""
         rows = set(zip(_iter_lengths(own), _iter_lengths(result), strict=True))
-        is_whole = rows <= {(sum(x.hi - x.lo for x in run), sum(x.total for x in run)) for run in loaders.list_shares()}
+        runs = loaders.find_gathered_shares().values()
+        is_whole = rows <= {(sum(x.hi - x.lo for x in run), sum(x.total for x in run)) for run in runs}
         return "" if is_whole else "worker.gather() lacks the lost rows, or has no row for each sample"
 
     def _is_in_struck_evaluation(self, loaders: BatchTracker) -> bool:

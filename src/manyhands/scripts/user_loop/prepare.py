@@ -77,7 +77,7 @@ class PreparedObjects:
         self._trainings = 0  # calls with a model and an optimizer after the first update
         self._whole_batch = hooks.enter_context(whole_batch.provide_whole_batch(coordinator))
         #: Watches optimizers that step without being prepared.
-        self.unprepared = hooks.enter_context(UnpreparedOptimizers(coordinator))
+        self.unprepared = UnpreparedOptimizers(coordinator, hooks)
         #: Schedulers, scalers and whatever else is only saved and loaded.
         self.others: list[Any] = []
         #: Loaders before this one belong to an earlier training, such as another fold.

@@ -34,7 +34,7 @@ from manyhands.engine.autostart.workspace.paths import (
 #: The kinds of entries in the log. Each has a text and a number.
 STARTED, NOTE, USED_GPU = "started", "note", "gpu"
 READ, REPLACED, APPENDED, CLAIMED = "read", "replaced", "appended", "claimed"
-#: A process logs so many files of each suffix, apart from code. Compilers write thousands, and loaders read more.
+#: The most files of one suffix that a process logs, apart from code. Compilers write thousands, and loaders read more.
 MAX_LOGGED = 200
 _MAX_LINK_DEPTH = 40
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC

@@ -18,7 +18,7 @@ from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot, is_to
 
 #: What each view copies besides the snapshot. Clones take no space, so only their number counts.
 MAX_ENTRIES, MAX_COPIED_B = 3000, 2**27
-#: A folder more than so many levels up is left out if it has more entries than that, as ``/home`` may on a cluster.
+#: A folder more than `NEAR_LEVELS` up is left out if it has more than `MAX_DISTANT_ENTRIES`, as a cluster's ``/home``.
 NEAR_LEVELS, MAX_DISTANT_ENTRIES = 3, 1000
 
 

@@ -28,7 +28,7 @@ from manyhands.engine.autostart.workspace.snapshot import (
     list_hidden_folders,
 )
 
-#: So many spelled paths are looked up, and so many entries beside a project in the temporary folder.
+#: Limits on what is looked up: spelled paths, and entries beside a project in the temporary folder.
 MAX_SPELLED, MAX_NEIGHBORS = 300, 50
 DEVICES = "/dev", "/proc"
 #: It begins with a fixed character, which makes the search ten times as fast.

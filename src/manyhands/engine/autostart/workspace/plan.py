@@ -29,7 +29,7 @@ from manyhands.engine.autostart.workspace.written import CONTROL, FILES, ROOT, W
 
 #: In the control folder: what `audit` logs.
 LOG_FILE = "log"
-#: A copy of the snapshot was last read so long before it was written. Any later time shows that the script has read it.
+#: How far the access time of a snapshot's copy precedes its modification. A later one shows that the script read it.
 UNREAD_NS = 3 * 10**9
 _PATH_IN_WORD = re.compile(r"""^(?:[\w.-]+=)?(/.*)|(?<=['"])(/[^'"]*)""", re.DOTALL)
 

@@ -23,10 +23,10 @@ from manyhands.engine.autostart.workspace.paths import (
 
 #: What a snapshot holds besides the code that is known to run. Each trial copies it, in about 0.1 ms for each file.
 MAX_CODE_FILES, MAX_FILES, MAX_FILE_B, MAX_TOTAL_B = 2000, 1000, 2**20, 2**25
-#: So many entries are looked at, of each folder in the project and in all.
+#: The most entries that are looked at, of each folder in the project and in all.
 MAX_SCANNED_EACH, MAX_SCANNED = 5000, 30_000
-#: So many places outside are followed, to which the project's links and relative paths lead. Beyond the first
-#: number, a link to a file stands for its whole folder.
+#: Up to `MAX_ROOTS` places outside are followed, to which the project's links and relative paths lead. Beyond
+#: `MAX_SINGLE_FILES`, a link to a file stands for its whole folder.
 MAX_SINGLE_FILES, MAX_ROOTS = 100, 300
 #: Marks the folder of a sweep.
 SWEEP_FILE = "sweep.json"

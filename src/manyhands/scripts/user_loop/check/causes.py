@@ -6,7 +6,7 @@ Each rule returns a `DifferenceCause` if it finds its evidence. Specific rules c
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
@@ -62,7 +62,8 @@ class DifferenceEvidence:
 def explain(evidence: DifferenceEvidence) -> CheckFinding:
     """Return a finding that describes a difference between the two runs, its likely cause and the fix."""
     difference = evidence.difference
-    cause = next(cause for rule in _RULES if (cause := rule(evidence)) is not None)
+    rules = *_RULES, *(_GRADIENT_RULES if evidence.is_in_gradient else [_explain_update])
+    cause = next(cause for rule in rules if (cause := rule(evidence)) is not None)
     is_end = difference.expected["optimizer"] == END
     return CheckFinding(
         code=cause.code,
@@ -251,8 +252,6 @@ def _explain_state(evidence: DifferenceEvidence) -> DifferenceCause | None:
 def _explain_batches(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference, features = evidence.difference, evidence.reference["features"]
     batches = compare_batches(difference.expected, difference.actual)
-    if not evidence.is_in_gradient:
-        return None
     if batches == "own" or (batches == "unknown" and "loader" not in features):
         return DifferenceCause(
             "own_batches",
@@ -288,8 +287,6 @@ def _explain_batches(evidence: DifferenceEvidence) -> DifferenceCause | None:
 def _explain_workers(evidence: DifferenceEvidence) -> DifferenceCause | None:
     """Detect workers that disagree: unequal numbers of backward passes, a zero loss, or unaveraged gradients."""
     actual = evidence.difference.actual
-    if not evidence.is_in_gradient:
-        return None
     passes = [len(update["losses"]) for update in actual]
     if len(set(passes)) > 1 and len(evidence.difference.expected["losses"]) in passes:
         return DifferenceCause(
@@ -320,8 +317,6 @@ def _explain_workers(evidence: DifferenceEvidence) -> DifferenceCause | None:
 
 def _explain_factor(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference, workers = evidence.difference, len(evidence.workers)
-    if not evidence.is_in_gradient:
-        return None
     pair = comparison.pair_gradients if difference.kind == "gradient" else comparison.pair_updates
     pairs = {
         name: (x, y) for name, (x, y) in pair(difference.expected, difference.actual[0]).items() if x.shape == y.shape
@@ -359,8 +354,6 @@ def _explain_factor(evidence: DifferenceEvidence) -> DifferenceCause | None:
 
 def _explain_loop(evidence: DifferenceEvidence) -> DifferenceCause | None:
     difference, features = evidence.difference, evidence.reference["features"]
-    if not evidence.is_in_gradient:
-        return None
     passes = len(difference.expected["losses"]), len(difference.actual[0]["losses"])
     if passes[0] != passes[1] and not difference.expected["has_closure"]:
         return DifferenceCause(
@@ -387,10 +380,8 @@ def _explain_loop(evidence: DifferenceEvidence) -> DifferenceCause | None:
     return None
 
 
-def _explain_loss(evidence: DifferenceEvidence) -> DifferenceCause | None:
+def _explain_loss(evidence: DifferenceEvidence) -> DifferenceCause:
     difference = evidence.difference
-    if not evidence.is_in_gradient:
-        return None
     updates = difference.expected, *difference.actual
     whole, *parts = [update["losses"][-1] if update["losses"] else None for update in updates]
     losses = [part for part in parts if part is not None]
@@ -427,16 +418,6 @@ def _explain_update(_: DifferenceEvidence) -> DifferenceCause:
     )
 
 
-_RULES: tuple[Callable[[DifferenceEvidence], DifferenceCause | None], ...] = (
-    _explain_steps,
-    _explain_options,
-    _explain_unprepared,
-    _explain_replicas,
-    _explain_state,
-    _explain_batches,
-    _explain_workers,
-    _explain_factor,
-    _explain_loop,
-    _explain_loss,
-    _explain_update,
-)
+_RULES = _explain_steps, _explain_options, _explain_unprepared, _explain_replicas, _explain_state
+#: These follow if the difference `is_in_gradient`.
+_GRADIENT_RULES = _explain_batches, _explain_workers, _explain_factor, _explain_loop, _explain_loss

@@ -21,6 +21,7 @@ import threading
 import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -45,30 +46,23 @@ _PERMUTATIONS = "randperm", "permutation"
 DrawsBySite = dict[str, list[RandomDraw]]
 
 
+@dataclass(eq=False)
 class DrawAligner:
     """Records where a script draws random numbers in training and, with ``aligns``, makes them match between runs.
 
     ``of_workers`` are the draws to repeat. Without them, this run's own are recorded. A ``salt`` changes them.
     """
 
-    def __init__(
-        self,
-        trace: Trace,
-        neutralizer: Neutralizer,
-        count_passes: Callable[[], int],
-        *,
-        aligns: bool,
-        of_workers: Sequence[DrawsBySite],
-        salt: str = "",
-    ) -> None:
-        self._salt = salt
+    trace: Trace
+    neutralizer: Neutralizer
+    count_passes: Callable[[], int]
+    aligns: bool
+    of_workers: Sequence[DrawsBySite]
+    salt: str
+
+    def __post_init__(self) -> None:
         self._is_active = False  # until the first prepare, all workers draw the same numbers anyway
         self._script_seed: int | None = None  # the last one since then
-        self._trace = trace
-        self._neutralizer = neutralizer
-        self._count_passes = count_passes
-        self._aligns = aligns
-        self._of_workers = of_workers
         self._cursors: defaultdict[tuple[str, int], int] = defaultdict(int)  # by call site and rank
         self._owner = os.getpid(), threading.get_ident()
         self._is_drawing = False
@@ -91,10 +85,10 @@ class DrawAligner:
         self._script_seed = None
 
     def _seed(self, manual_seed: Call, seed: int, *args: Any, **kwargs: Any) -> Any:
-        if not self._is_active or self._neutralizer.is_fetching or self._is_ours():
+        if not self._is_active or self.neutralizer.is_fetching or self._is_ours():
             return manual_seed(seed, *args, **kwargs)
-        self._trace["draws"].setdefault(f"{find_line()} (manual_seed)", [])
-        if not self._aligns:
+        self.trace["draws"].setdefault(f"{find_line()} (manual_seed)", [])
+        if not self.aligns:
             return manual_seed(seed, *args, **kwargs)
         self._script_seed = int(seed)  # a prepared loader's next order would not follow it, but a plain one's would
         return torch.default_generator
@@ -105,18 +99,18 @@ class DrawAligner:
     def _draw(self, name: str, function: Call, /, *args: Any, **kwargs: Any) -> Any:
         if not self._is_active or self._is_drawing or self._owner != (os.getpid(), threading.get_ident()):
             return function(*args, **kwargs)
-        if self._neutralizer.is_fetching:
-            self._trace["features"]["augmentation"] = ""
+        if self.neutralizer.is_fetching:
+            self.trace["features"]["augmentation"] = ""
             return function(*args, **kwargs)
         if self._is_ours():
             return function(*args, **kwargs)
         # Worker 0 may evaluate alone, which must not shift the count of a line that also trains.
         site = f"{find_line()} ({name}){'' if torch.is_grad_enabled() else ' without gradients'}"
-        calls = self._trace["draws"].setdefault(site, [])
-        if not self._aligns:
+        calls = self.trace["draws"].setdefault(site, [])
+        if not self.aligns:
             return function(*args, **kwargs)
-        rank, count = self._find_call(site) if self._of_workers else (0, len(calls))
-        key = f"{site} {count}{self._salt}"
+        rank, count = self._find_call(site) if self.of_workers else (0, len(calls))
+        key = f"{site} {count}{self.salt}"
         initializes = any(isinstance(x, nn.Parameter) for x in args[:1])
         if not initializes:
             kwargs.pop("generator", None)
@@ -131,19 +125,19 @@ class DrawAligner:
         finally:
             self._is_drawing = False
         values = None if initializes else _as_tensor(result)
-        if not self._of_workers:
+        if not self.of_workers:
             copy = None if values is None else values.to("cpu", copy=True)
-            calls.append({"backward_passes": self._count_passes(), "values": copy})
+            calls.append({"backward_passes": self.count_passes(), "values": copy})
         elif values is not None and rank == 0:
-            parts = [call["values"] for own in self._of_workers for call in own.get(site, [])[count : count + 1]]
+            parts = [call["values"] for own in self.of_workers for call in own.get(site, [])[count : count + 1]]
             if not fill_from_parts(values, [x for x in parts if x is not None], permutes=name in _PERMUTATIONS):
-                self._trace["unaligned"].append(site)
+                self.trace["unaligned"].append(site)
         return result
 
     def _find_call(self, site: str) -> tuple[int, int]:
         """Return the rank and index of the workers' recorded random call that the next call at ``site`` replays."""
-        now = self._count_passes()
-        for rank, own in enumerate(self._of_workers):
+        now = self.count_passes()
+        for rank, own in enumerate(self.of_workers):
             calls = own.get(site, [])
             count = self._cursors[site, rank]
             while rank and count < len(calls) and calls[count]["backward_passes"] < now:

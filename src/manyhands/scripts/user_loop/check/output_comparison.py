@@ -32,7 +32,7 @@ from manyhands.scripts.user_loop.check.verdict import CheckFinding, format_error
 
 #: Both runs evaluate the same weights, so this only covers rounding, and the rare sample whose class it decides.
 TOLERANCE = 1e-3
-#: A number that varies in one process differs only by more than so many times that variation, and this part of itself.
+#: A number that varies in one process differs only beyond this multiple of its variation, and this relative error.
 VARIATION_FACTOR, MIN_VARYING_ERROR = 10.0, 0.25
 #: A script may weight its batches' losses by their sizes, or not.
 LOSS_TOLERANCE = 0.1

@@ -25,7 +25,7 @@ from manyhands.scripts.user_loop.worker import LoopWorker
 
 #: Limits on the size of a trace. The first holds between two updates.
 MAX_OUTPUTS, MAX_LINE_LENGTH, MAX_SAVED_ELEMENTS, MAX_DEPTH = 2000, 2000, 512, 8
-#: Of a text file, so many lines count, and so much of each.
+#: Limits on what is compared of a text file: its lines, and the characters of each.
 MAX_FILE_LINES, MAX_FILE_LINE_LENGTH = 200, 1500
 #: Saved by design with other values: the statistics of BatchNorm, and the states of random generators.
 _UNCOMPARED_KEY = re.compile(r"running_(?:mean|var)$|(?<![a-z])rng(?![a-z])|random_?state", re.IGNORECASE)
@@ -156,13 +156,10 @@ class _WatchedFile(io.TextIOWrapper):
     """Takes over a text file. The handlers get the real ``write`` or ``close``, and its arguments."""
 
     def __init__(self, file: Any, handle_write: Call, handle_close: Call, newline: str | None) -> None:
-        self._handle_write, self._handle_close = handle_write, handle_close
-        encoding, errors, is_line_buffered, vars(self)["mode"] = (
-            file.encoding,
-            file.errors,
-            file.line_buffering,
-            file.mode,
-        )
+        self._handle_write = handle_write
+        self._handle_close = handle_close
+        vars(self)["mode"] = file.mode
+        encoding, errors, is_line_buffered = file.encoding, file.errors, file.line_buffering
         super().__init__(file.detach(), encoding, errors, newline, is_line_buffered)
 
     def write(self, text: str, /) -> Any:

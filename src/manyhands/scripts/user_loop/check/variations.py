@@ -53,7 +53,7 @@ def _is_script(frame: Any) -> bool:
 
 
 def vary_result(result: Any, variation: RunVariation, steps: int) -> Any:
-    """Return what a model's call in training gives under a variation, in a run of so many ``steps``."""
+    """Return what a model's call in training gives under a variation, in a run whose length is ``steps``."""
     if variation == "clock":
         time.sleep(DELAY_S / steps)
     if not variation.startswith("batches"):

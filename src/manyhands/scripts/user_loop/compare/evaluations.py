@@ -34,9 +34,9 @@ from manyhands.engine.tape import iter_parameters
 from manyhands.scripts.user_loop.check.patching import Call
 from manyhands.scripts.user_loop.check.trace import sample_elements
 
-#: So many calls are kept, the n-th of a series with a chance in proportion to 1 / n.
+#: The number of calls that are kept, the n-th of a series with a chance in proportion to 1 / n.
 MAX_SAMPLES = 1024
-#: Of a call's inputs, and of its outputs, so many tensors are sampled with so many elements together.
+#: Limits on the sample of a call's inputs, and on that of its outputs: its tensors, and their elements together.
 MAX_TENSORS, MAX_ELEMENTS = 16, 1024
 MAX_NESTING = 6
 #: Shapes may differ in every call, so series share this many counters.

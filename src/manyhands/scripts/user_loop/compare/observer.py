@@ -33,7 +33,7 @@ from manyhands.scripts.user_loop.compare.start import start_times_s
 from manyhands.scripts.user_loop.dry_run.launch import reject_exit
 from manyhands.scripts.user_loop.dry_run.step_events import StepEvents, StepListener
 
-#: A snapshot has so many elements of each tensor.
+#: The number of elements that a snapshot takes from each tensor.
 SNAPSHOT_ELEMENTS = 512
 #: After step n, the next snapshot follows n // this steps later: at each of the first 16 steps, and 70 in 10,000.
 SNAPSHOT_DENSITY = 8

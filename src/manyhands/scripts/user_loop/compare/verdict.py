@@ -30,14 +30,14 @@ from manyhands.scripts.user_loop.compare.observer import RunMode, TrainingSnapsh
 
 #: The size of a magnified difference is a matter of chance, so it may exceed the yardstick by this factor.
 YARDSTICK_FACTOR = 10.0
-#: A weight is perturbed once it is known to be trained, so the yardstick is up to so many steps behind.
+#: A weight is perturbed once it is known to be trained, so the yardstick lags by up to this number of steps.
 YARDSTICK_LAG = 2
 #: If a difference is beyond this when the replays begin, no yardstick shows that they are right.
 MAX_EARLY_DIFFERENCE = 1e-2
 #: Near a minimum a loss or gradient vanishes, but its rounding errors do not. So a difference is relative to at least
-#: this share of the quantity's largest size in so many first snapshots.
+#: `MIN_SIZE_SHARE` of the quantity's largest size in the `FIRST_SNAPSHOTS`.
 MIN_SIZE_SHARE, FIRST_SNAPSHOTS = 1e-2, 3
-#: After some training, so many choices may differ by chance although none does in a yardstick.
+#: The number of choices that may differ by chance after some training, although none does in a yardstick.
 CHANCE_CHOICES = 3
 
 ComparisonOutcome = Literal["equal", "rounding", "different", "undecided", "unrepeatable", "nonfinite", "untrained"]

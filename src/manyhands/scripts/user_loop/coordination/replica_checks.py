@@ -28,7 +28,7 @@ from manyhands.scripts.user_loop.step.learner import OptimizerDriver
 
 #: The elements of each parameter that a probe reads.
 PROBED_ELEMENTS = 4
-#: A loop with so many backward passes and no step is searched for updates by hand, even if it has stepped before.
+#: After this number of backward passes without a step, a loop is searched for updates by hand, even if it has stepped.
 MAX_PASSES_PER_STEP = 64
 
 RANDOMNESS_HINT = (
@@ -65,27 +65,22 @@ class _UnpreparedLeaf:
     bits: int  # when it was first seen
 
 
+@dataclass(eq=False)
 class ReplicaChecks:
     """Compares this worker's replica with the others. Methods are collective unless they are marked local."""
 
-    def __init__(
-        self,
-        models: Sequence[nn.Module],
-        learners: Sequence[OptimizerDriver],
-        comm: Communicator,
-        policy: str,
-        warn: Callable[[str, str], None],
-    ) -> None:
-        self._models = models
-        self._learners = learners
-        self._comm = comm
-        self._policy = policy  # for buffers
-        self._warn = warn
+    models: Sequence[nn.Module]
+    learners: Sequence[OptimizerDriver]
+    comm: Communicator
+    policy: str  # for buffers
+    warn: Callable[[str, str], None]
+
+    def __post_init__(self) -> None:
         self._is_active = False  # replicas are meant to be identical after every update
         self._probed: list[tuple[Any, Any]] = []  # each flat buffer on the host, and the indices to read
         self._probed_names: list[str] = []  # for each byte of a probe
         self._renormalized: list[nn.Embedding | nn.EmbeddingBag] = []
-        self._after_update = self._latest = b""  # probes
+        self._after_update = b""  # a probe
         self._changed: list[str] | None = None  # by the loop on this worker, when the probes first differed
         self._suspect_passes = 0
         self._drifting: set[OptimizerDriver] = set()  # since their last update that gave equal results
@@ -97,12 +92,12 @@ class ReplicaChecks:
     def watch_parameters(self) -> None:
         """Start monitoring the prepared optimizers' parameters, in their current layout, for divergence. Local."""
         self._is_active = True
-        modules = dict.fromkeys(module for learner in self._learners for module in learner.model.modules())
+        modules = dict.fromkeys(module for learner in self.learners for module in learner.model.modules())
         tables = (module for module in modules if isinstance(module, nn.Embedding | nn.EmbeddingBag))
         self._renormalized = [table for table in tables if table.max_norm is not None]
         skipped = {id(table.weight) for table in self._renormalized}
         self._probed, self._probed_names = [], []
-        for learner in self._learners:
+        for learner in self.learners:
             for piece, spans in zip(learner.inner.pieces, learner.inner.spans, strict=True):
                 flat = piece.flat
                 if not flat.is_cpu or flat.element_size() > 8:  # reading a device's memory would wait for its kernels
@@ -120,8 +115,7 @@ class ReplicaChecks:
 
     def probe(self) -> int:
         """Return a checksum of a few elements of every parameter, for a cheap comparison between workers. Local."""
-        self._latest = self._read_probe()
-        return zlib.crc32(self._latest)
+        return zlib.crc32(self._read_probe())
 
     def note_probes(self, probes: Sequence[float]) -> None:
         """Compare the workers' parameter checksums from `probe`; if they differ, record which parameters changed.
@@ -141,7 +135,7 @@ class ReplicaChecks:
         """
         if self._renormalized:
             self._merge_renormalized()
-        if self._suspect_passes > 1 and not any(learner.steps for learner in self._learners):  # it updates by hand
+        if self._suspect_passes > 1 and not any(learner.steps for learner in self.learners):  # it updates by hand
             self.compare()
 
     def after_update(self, learner: OptimizerDriver) -> None:
@@ -167,9 +161,9 @@ class ReplicaChecks:
         """Give all workers the parameters and masks of worker 0 if they differ; ``updated`` has just made a step."""
         if not self._is_active:
             return
-        comm = self._comm
+        comm = self.comm
         self._merge_renormalized()
-        for learner in self._learners:
+        for learner in self.learners:
             learner.collect_parameters()
         buffers = dict(self._buffers("state"))
         bits = {
@@ -178,13 +172,13 @@ class ReplicaChecks:
             if b.tensor is not None
         }
         with comm.count_as("consensus"):
-            reports = all_gather_json([[compute_fingerprint(learner) for learner in self._learners], bits], comm)
+            reports = all_gather_json([[compute_fingerprint(learner) for learner in self.learners], bits], comm)
             fingerprints, buffer_checksums = zip(*reports, strict=True)
-            differing = [x for k, x in enumerate(self._learners) if len({of_rank[k] for of_rank in fingerprints}) > 1]
+            differing = [x for k, x in enumerate(self.learners) if len({of_rank[k] for of_rank in fingerprints}) > 1]
             for learner in differing:
                 message = self._explain(learner, has_updated=learner is updated)
                 broadcast_parameters(learner)
-                self._warn("parameters", message)
+                self.warn("parameters", message)
             for name in _find_differing(buffer_checksums):
                 self._repair(name, buffers[name])
         self._drifting = (self._drifting - {updated}) | set(differing)
@@ -194,7 +188,7 @@ class ReplicaChecks:
 
     def _explain(self, learner: OptimizerDriver, *, has_updated: bool) -> str:
         """Return a warning that names the first parameter that differs between workers, and the likely cause."""
-        spans, comm = learner.gradients.spans, self._comm
+        spans, comm = learner.gradients.spans, self.comm
         rows = all_gather_rows(torch.tensor([compute_checksum(span.parameter) for span in spans]), comm)
         differs = (rows != rows[0]).any(0)
         index = int(differs.int().argmax())
@@ -222,17 +216,17 @@ class ReplicaChecks:
 
     def _repair(self, name: str, buffer: BufferRef) -> None:
         assert buffer.tensor is not None
-        self._comm.broadcast(shared := to_wire(buffer.tensor, name)).wait()
+        self.comm.broadcast(shared := to_wire(buffer.tensor, name)).wait()
         buffer.put(from_wire(shared, buffer.tensor))
-        self._warn(
+        self.warn(
             "buffers",
-            f"{name} differs between workers at step {self._comm.step}, so all take worker 0's. {RANDOMNESS_HINT}",
+            f"{name} differs between workers at step {self.comm.step}, so all take worker 0's. {RANDOMNESS_HINT}",
         )
 
     def _buffers(self, use: str) -> Iterator[tuple[str, BufferRef]]:
         """Yield the models' dense buffers of one category (``state`` or ``statistic``), each with a unique name."""
-        for k, model in enumerate(self._models if self._policy == "auto" else ()):
-            owner = type(model).__name__ + (f" {k}" if len(self._models) > 1 else "")
+        for k, model in enumerate(self.models if self.policy == "auto" else ()):
+            owner = type(model).__name__ + (f" {k}" if len(self.models) > 1 else "")
             for buffer in find_buffer_refs(model):
                 x = buffer.tensor
                 if buffer.use == use and x is not None and x.layout is torch.strided and not x.is_quantized:
@@ -241,17 +235,17 @@ class ReplicaChecks:
     def _merge_renormalized(self) -> None:
         """Apply on all workers the ``max_norm`` renormalization of embedding rows that any worker has looked up."""
         for table in self._renormalized:
-            self._comm.run_on_survivors(functools.partial(_merge_shortest_rows, table))
+            self.comm.run_on_survivors(functools.partial(_merge_shortest_rows, table))
 
     def has_diverged_statistics(self, *, warn: bool) -> bool:
         """Return whether the running statistics of normalization layers differ between workers."""
-        if self._comm.size == 1:
+        if self.comm.size == 1:
             return False
         bits = {name: [0, compute_checksum(b.tensor)] for name, b in self._buffers("statistic") if b.tensor is not None}
-        with self._comm.count_as("consensus"):
-            names = _find_differing(all_gather_json(bits, self._comm))
+        with self.comm.count_as("consensus"):
+            names = _find_differing(all_gather_json(bits, self.comm))
         if names and warn:
-            self._warn(
+            self.warn(
                 "statistics",
                 f"{names[0]} has changed after the last step, by each worker's own samples, as in update_bn or an "
                 "evaluation without model.eval(). Call worker.synchronize() before the model is used or saved",
@@ -262,8 +256,8 @@ class ReplicaChecks:
 
     def watch_leaves(self, leaves: Sequence[Tensor], line: str) -> None:
         """Track the autograd leaves that belong to no prepared model or optimizer, to detect their training. Local."""
-        known = {id(p) for model in self._models for p in model.parameters()}
-        known |= {id(p) for learner in self._learners for p in learner.gradients.parameters}
+        known = {id(p) for model in self.models for p in model.parameters()}
+        known |= {id(p) for learner in self.learners for p in learner.gradients.parameters}
         self._leaves = {key: leaf for key, leaf in self._leaves.items() if leaf.tensor() is not None}
         for leaf in leaves:
             if id(leaf) not in known and id(leaf) not in self._leaves and leaf.layout is torch.strided:
@@ -272,14 +266,14 @@ class ReplicaChecks:
 
     def check_unprepared(self) -> None:
         """Raise if parameters of prepared models were trained separately on each worker; warn for other tensors."""
-        if self._comm.size == 1:
+        if self.comm.size == 1:
             return
-        learners = self._learners
+        learners = self.learners
         prepared = {id(p) for learner in learners for p in learner.gradients.parameters}
         together = not learners or learners[0].strategy.identical  # otherwise averages of the weights differ, too
         of_models = {
             f"{type(model).__name__}'s {name}": [0, compute_checksum(p)]
-            for model in self._models
+            for model in self.models
             for name, p in model.named_parameters()
             if p.requires_grad and id(p) not in prepared and (together or p.grad is not None)
         }
@@ -287,15 +281,15 @@ class ReplicaChecks:
             (leaf, x) for key, leaf in self._leaves.items() if (x := leaf.tensor()) is not None and key not in prepared
         ]
         trained = {leaf.name: [0, bits] for leaf, x in alive if (bits := compute_checksum(x)) != leaf.bits}
-        with self._comm.count_as("consensus"):
-            model_checksums, leaf_checksums = zip(*all_gather_json([of_models, trained], self._comm), strict=True)
+        with self.comm.count_as("consensus"):
+            model_checksums, leaf_checksums = zip(*all_gather_json([of_models, trained], self.comm), strict=True)
         for name in _find_differing(model_checksums):
             raise BadInput(
                 f"{name} differs between workers: no prepared optimizer has it, so each worker has trained it alone. "
                 "Give every optimizer to worker.prepare(), also one that is made later."
             )
         for name in _find_differing(leaf_checksums):
-            self._warn(
+            self.warn(
                 "leaves",
                 f"{name} is trained, but no prepared optimizer has it, so each worker trains its own from its own "
                 "samples. Give every optimizer to worker.prepare(), also one for a tensor outside any module",
@@ -303,19 +297,19 @@ class ReplicaChecks:
 
     def check_without_step(self, passes: int) -> None:
         """Warn if parameters change over several backward passes without a step of a prepared optimizer. Local."""
-        has_stepped = any(learner.steps for learner in self._learners)
+        has_stepped = any(learner.steps for learner in self.learners)
         if not is_check_step(passes) or (has_stepped and passes < MAX_PASSES_PER_STEP):
             return
-        learners = self._learners
+        learners = self.learners
         if any(x.strategy.exchange.partners is Partners.MEMORY or x.sharded is not None for x in learners):
             return
-        of_models = (compute_checksum(p) for model in self._models for p in model.parameters())
+        of_models = (compute_checksum(p) for model in self.models for p in model.parameters())
         before, self._without_step = (
             self._without_step,
             [passes, *(map(compute_fingerprint, learners) if learners else of_models)],
         )
         if before[:1] == [passes // 2] and before[1:] != self._without_step[1:]:
-            self._warn(
+            self.warn(
                 "by hand",
                 "parameters change without a step of a prepared optimizer, by gradients that workers have not "
                 "exchanged, so they train apart. Update with a prepared optimizer; updates by hand need backward() "

@@ -56,7 +56,7 @@ class ReadingPass(Protocol):
 
 
 class _RequestedBatch(NamedTuple):
-    """The indices of a whole batch, and this worker's share when it was divided among so many workers."""
+    """The indices of a whole batch, and this worker's share when it was divided among ``workers``."""
 
     indices: Any
     share: LoaderShare

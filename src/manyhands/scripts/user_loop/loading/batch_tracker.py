@@ -181,14 +181,11 @@ class BatchTracker(list[LoaderPasses]):
         """
         if self.newest is not None and not self.newest.running:
             self.newest.summed = len(self.newest.shares)  # a later sum is about another pass
-        shares = self._find_gathered_shares()
+        shares = self.find_gathered_shares()
         return {key: [(share.hi - share.lo, share.own) for share in of_pass] for key, of_pass in shares.items()}
 
-    def list_shares(self) -> Iterable[Sequence[LoaderShare]]:
-        """Return the shares from which `list_row_counts` takes its counts."""
-        return self._find_gathered_shares().values()
-
-    def _find_gathered_shares(self) -> dict[str, Sequence[LoaderShare]]:
+    def find_gathered_shares(self) -> dict[str, Sequence[LoaderShare]]:
+        """Return the shares from which `list_row_counts` takes its counts, by loader."""
         if self.newest is None:
             return {}
         if self.newest.running:

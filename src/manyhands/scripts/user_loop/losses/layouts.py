@@ -60,11 +60,11 @@ class SampleLayout(NamedTuple):
         return self.kind is SampleDependence.PARAMETERS or self.kind is SampleDependence.GATHERED
 
 
-_PARAMETERS, _GATHERED, _TOTAL = (
-    SampleLayout(SampleDependence.PARAMETERS),
-    SampleLayout(SampleDependence.GATHERED),
-    SampleLayout(SampleDependence.TOTAL),
-)
+_PARAMETERS = SampleLayout(SampleDependence.PARAMETERS)
+_GATHERED = SampleLayout(SampleDependence.GATHERED)
+_ROWS = SampleLayout(SampleDependence.ROWS)
+_SAMPLE = SampleLayout(SampleDependence.SAMPLE)
+_TOTAL = SampleLayout(SampleDependence.TOTAL)
 _NONLINEAR = SampleLayout(SampleDependence.COUPLED, reason="is a nonlinear function of sums over the batch")
 _PAIRWISE = SampleLayout(SampleDependence.COUPLED, reason="compares the samples of a batch with each other")
 POSITIONAL_REASON = "takes samples by their position in the batch"
@@ -143,17 +143,13 @@ class SampleLayoutResolver:
     def _infer_from_shape(self, shape: Sequence[int]) -> SampleLayout:
         """Guess a tensor's sample dim from its shape alone, when its inputs do not reveal it."""
         if not shape:
-            return SampleLayout(SampleDependence.SAMPLE)
+            return _SAMPLE
         dim = next((dim for dim, size in enumerate(shape) if size in self._rows), None)
         if dim is not None and (dim == 0 or shape[dim] > 1):
             return SampleLayout(SampleDependence.ROWS, dim)
         if not self._rows or self._covers(shape[0]):
-            return SampleLayout(SampleDependence.ROWS)
-        return (
-            SampleLayout(SampleDependence.SAMPLE)
-            if shape[0] == 1 or len(shape) == 1
-            else SampleLayout(SampleDependence.ROWS, partial=True)
-        )
+            return _ROWS
+        return _SAMPLE if shape[0] == 1 or len(shape) == 1 else SampleLayout(SampleDependence.ROWS, partial=True)
 
     def _covers(self, size: int) -> bool:
         """Return whether a dim of this size can have equally many entries for each sample."""
@@ -164,7 +160,7 @@ class SampleLayoutResolver:
         if not inputs:
             leaf: Any = getattr(node, "variable", None)
             is_input = leaf is not None and not isinstance(leaf, nn.Parameter) and leaf.dim()
-            return SampleLayout(SampleDependence.ROWS) if is_input and len(leaf) in self._rows else _PARAMETERS
+            return _ROWS if is_input and len(leaf) in self._rows else _PARAMETERS
         varying = [x for x in inputs if not self._known[x].is_replicated]
         if not varying:
             return self._infer_from_replicated(edge, inputs)
@@ -217,19 +213,11 @@ class SampleLayoutResolver:
             return _PARAMETERS
         if operation in ("Expand", "Repeat"):
             has_grown = len(shape) > len(before) or shape[0] > before[0]
-            return (
-                SampleLayout(SampleDependence.ROWS)
-                if has_grown and (shape[0] in self._rows or not self._rows)
-                else _PARAMETERS
-            )
+            return _ROWS if has_grown and (shape[0] in self._rows or not self._rows) else _PARAMETERS
         if operation in _LOOKUPS:
             indices = [index for index in saved_value(node, "indices", ()) if index is not None]
             is_mask = operation == "MaskedSelect" or any(index.dtype is torch.bool for index in indices)
-            return (
-                SampleLayout(SampleDependence.ROWS)
-                if not is_mask and (self._covers(shape[0]) or not self._rows)
-                else _PARAMETERS
-            )
+            return _ROWS if not is_mask and (self._covers(shape[0]) or not self._rows) else _PARAMETERS
         if has_data and (operation in _PRODUCTS or (shape != before and operation not in ("Cat", "Stack"))):
             return self._infer_from_shape(shape)
         return _PARAMETERS

@@ -169,9 +169,8 @@ class LossReader:
         self._loops: dict[str, str] = {}  # by line, what a loss with a loop over samples is as a whole
         self._weighings: dict[str, _CachedWeighting] = {}  # by line: its last pass, if that has changed no history
         self._settled: set[tuple[WeightDoubt, str]] = set()
-        self._deferred: dict[
-            WeightDoubt, str
-        ] = {}  # until the number of the step's passes is known; each with its line
+        #: Until the number of the step's passes is known; each with its line.
+        self._deferred: dict[WeightDoubt, str] = {}
 
     def note_total(self, value: Any) -> None:
         """Remember a scalar result of ``worker.sum``, in case the next loss is divided by it."""

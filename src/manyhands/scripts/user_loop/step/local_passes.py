@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -35,20 +36,16 @@ CHANGED_GRADIENTS_DOUBT = WeightDoubt(
 )
 
 
+@dataclass(eq=False)
 class LocalPasses:
     """Tracks the gradients that a worker computes alone, without an immediate exchange with other workers."""
 
-    def __init__(
-        self,
-        models: Sequence[nn.Module],
-        learners: Sequence[OptimizerDriver],
-        reader: LossReader,
-        checks: ReplicaChecks,
-    ) -> None:
-        self._models = models
-        self._learners = learners
-        self._reader = reader
-        self._checks = checks
+    models: Sequence[nn.Module]
+    learners: Sequence[OptimizerDriver]
+    reader: LossReader
+    checks: ReplicaChecks
+
+    def __post_init__(self) -> None:
         self._losses: list[LocalLoss] = []  # the first and the newest since the last pass together or update
         self._grads = 0  # calls of `torch.autograd.grad` in that time
         self._norms: list[tuple[Tensor, float]] = []  # of the parameters' gradients that such a call has returned
@@ -63,12 +60,12 @@ class LocalPasses:
 
     def are_training(self) -> bool:
         """Return whether some prepared model is in training mode."""
-        return any(model.training for model in self._models)
+        return any(model.training for model in self.models)
 
     def is_local(self, call: BackwardCall, loss: LocalLoss, *, may_be: bool) -> bool:
         """Decide whether a backward pass runs on this worker alone, without a gradient exchange."""
         site, training = loss.site, self.are_training()
-        may_be = may_be and not site.feeds_updates and not self._reader.gathers
+        may_be = may_be and not site.feeds_updates and not self.reader.gathers
         if call.inputs is not None and not self._has_prepared(call.inputs) and may_be:
             return True
         has_inputs = False
@@ -76,14 +73,14 @@ class LocalPasses:
             roots = [root for root in call.roots if isinstance(root, Tensor)]
             leaves = [node.variable for node in iter_nodes(roots) if hasattr(node, "variable")]
             leaves = leaves if call.recorded is None else call.recorded.list_leaves()  # its graph has copies of inputs
-            self._checks.watch_leaves(leaves, site.line)
+            self.checks.watch_leaves(leaves, site.line)
             has_inputs = any(not isinstance(leaf, nn.Parameter) for leaf in leaves)
             site.is_aside = bool(leaves) and not self._has_prepared(leaves)
             if site.is_aside and may_be:
                 self._last_site = site
                 return True
         self._last_site = site
-        if may_be and self._models and not training and (self._has_trained or has_inputs):
+        if may_be and self.models and not training and (self._has_trained or has_inputs):
             site.is_aside = True  # so that the next pass is searched for inputs, too
             self._losses[1:] = [loss]
             return True
@@ -94,7 +91,7 @@ class LocalPasses:
         return False
 
     def _has_prepared(self, tensors: Sequence[Any]) -> bool:
-        prepared = {id(p) for learner in self._learners for p in learner.gradients.parameters}
+        prepared = {id(p) for learner in self.learners for p in learner.gradients.parameters}
         return any(id(tensor) in prepared or not isinstance(tensor, Tensor) for tensor in tensors)
 
     def run_grad(self, call: BackwardCall, run: GradFn, rows: tuple[int, ...]) -> Sequence[Tensor | None]:
@@ -109,27 +106,27 @@ class LocalPasses:
         return gradients
 
     def _note_grad(self, call: BackwardCall, rows: tuple[int, ...]) -> None:
-        if not self._learners:
-            parameters = {id(p) for model in self._models for p in model.parameters()}
+        if not self.learners:
+            parameters = {id(p) for model in self.models for p in model.parameters()}
             if self.are_training() and any(id(tensor) in parameters for tensor in call.inputs or ()):
                 self._grads += 1
-                self._checks.check_without_step(self._grads)
+                self.checks.check_without_step(self._grads)
             return
         depth = transform_depth()
         by_parameters = depth > 0 or self._has_prepared(call.inputs or ())
-        site = self._reader.visit()
+        site = self.reader.visit()
         checks_graph = call.create_graph and not depth and site.is_due
         if not (by_parameters or checks_graph):
             return
-        loss = self._reader.read(site, call, rows, LossTerm("samples") if depth > 1 else None)
+        loss = self.reader.read(site, call, rows, LossTerm("samples") if depth > 1 else None)
         if by_parameters:
             self._losses[1:] = [loss, loss] if depth > 1 else [loss]  # under vmap it stands for several
             self._grads += 1
-            self._checks.check_without_step(self._grads)
+            self.checks.check_without_step(self._grads)
         # By the inputs, the gradient of a sum is each sample's own. A mean's is too large by the number of workers.
         dependent = ("mean", "sum") if by_parameters else ("mean",)
         if checks_graph and any(t.reduction in dependent and t.operation and not t.partial for t in loss.reading.terms):
-            self._reader.report(site.line, CREATE_GRAPH_DOUBT)
+            self.reader.report(site.line, CREATE_GRAPH_DOUBT)
 
     def take(self) -> list[LocalLoss]:
         """Return and clear the losses that this worker has differentiated alone, before an update or clipping."""
@@ -148,13 +145,13 @@ class LocalPasses:
         """Return the loss to associate with gradients that the loop has assigned itself."""
         if len(losses) == 1:
             if self._are_changed:
-                self._reader.report(losses[0].site.line, CHANGED_GRADIENTS_DOUBT)
+                self.reader.report(losses[0].site.line, CHANGED_GRADIENTS_DOUBT)
             return losses[0]
-        site = losses[-1].site if losses else self._reader.visit()
-        declared = LossTerm("samples") if self._reader.reduction == "auto" else None
+        site = losses[-1].site if losses else self.reader.visit()
+        declared = LossTerm("samples") if self.reader.reduction == "auto" else None
         if losses and declared is not None:
-            self._reader.report(site.line, SEVERAL_LOSSES_DOUBT)
-        return self._reader.read(site, BackwardCall((), ()), (), declared)
+            self.reader.report(site.line, SEVERAL_LOSSES_DOUBT)
+        return self.reader.read(site, BackwardCall((), ()), (), declared)
 
 
 def _compute_norm(gradient: Tensor) -> float:

@@ -151,8 +151,7 @@ def intercept_total_norm(handle: Callable[[Sequence[Tensor], NormFn], Sequence[T
         yield
 
 
-@contextlib.contextmanager
-def intercept_value_clipping(handle: Callable[[Sequence[Tensor]], object]) -> Iterator[None]:
+def intercept_value_clipping(handle: Callable[[Sequence[Tensor]], object]) -> contextlib.ExitStack:
     """Pass gradients to ``handle`` before `torch.nn.utils.clip_grad_value_` clips them, inside the block."""
 
     @disable_compile_tracing
@@ -161,5 +160,4 @@ def intercept_value_clipping(handle: Callable[[Sequence[Tensor]], object]) -> It
         handle([p.grad for p in parameters if p.grad is not None])
         original(parameters, *args, **kwargs)
 
-    with intercept_torch(nn.utils, "clip_grad_value_", clip):
-        yield
+    return intercept_torch(nn.utils, "clip_grad_value_", clip)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
@@ -39,28 +39,22 @@ class _RunningStep(NamedTuple):
 
 
 class UnpreparedOptimizers:
-    """A context manager that watches the steps of unprepared optimizers. It does nothing on a single worker."""
+    """Watches the steps of unprepared optimizers, until ``closing`` is closed. It does nothing on a single worker."""
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    def __init__(self, coordinator: Coordinator, closing: contextlib.ExitStack) -> None:
         #: The ids of its global hooks that do nothing in the step of a prepared optimizer.
         self.idle_hooks: list[int] = []
         self._coordinator = coordinator
-        self._hooks = contextlib.ExitStack()
+        self._hooks = closing.enter_context(contextlib.ExitStack())
         self._adopted: OptimizerDriver | None = None  # exchanges the models' gradients while no optimizer is prepared
         self._stepping: _RunningStep | None = None
         self._counts_steps = False
         self._checked: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._unsaved: str | None = None  # the class of an unprepared optimizer that trains prepared parameters
-
-    def __enter__(self) -> UnpreparedOptimizers:
-        if self._coordinator.comm.size > 1:
-            coordinator, before_step = self._coordinator, disable_compile_tracing(self._before_step)
+        if coordinator.comm.size > 1:
+            before_step = disable_compile_tracing(self._before_step)
             hook = register_optimizer_step_pre_hook(lambda *call: None if coordinator.in_step else before_step(*call))
             self.idle_hooks.append(self._hooks.enter_context(hook).id)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._hooks.close()
 
     def note_model(self) -> None:
         """Arrange for the gradients of a newly prepared model to be exchanged even without a prepared optimizer."""
@@ -161,12 +155,10 @@ class UnpreparedOptimizers:
             self._coordinator.count_foreign_update(learner)
 
 
-@contextlib.contextmanager
-def patch_update_bn() -> Iterator[None]:
+def patch_update_bn() -> contextlib.ExitStack:
     """Patch `torch.optim.swa_utils.update_bn` to read whole batches: the model that it updates is seldom prepared."""
 
     def update_bn(original: Callable[..., None], /, loader: Any, *args: Any, **kwargs: Any) -> None:
         original(get_passes(loader).loader if isinstance(loader, DividedLoader) else loader, *args, **kwargs)
 
-    with intercept_torch(swa_utils, "update_bn", update_bn):
-        yield
+    return intercept_torch(swa_utils, "update_bn", update_bn)

@@ -32,19 +32,14 @@ class LoopBatch(WholeBatch):
     def gather(self, x: Tensor) -> Tensor:
         if not torch.is_grad_enabled():  # an evaluation, which a worker may run alone
             return x
-        self._announce_call()
-        return super().gather(x[:0] if self._has_filler and x.dim() else x)
-
-    def _announce_call(self) -> None:
-        self._coordinator.announce(Event.WHOLE_BATCH)
-        self._coordinator.losses.gathers = True
-        if lost := (comm := self._coordinator.comm).lost_ranks:  # whose rows would repeat worker 0's
+        coordinator = self._coordinator
+        coordinator.announce(Event.WHOLE_BATCH)
+        coordinator.losses.gathers = True
+        if lost := (comm := coordinator.comm).lost_ranks:  # whose rows would repeat worker 0's
             raise PeerLost(comm.rank, lost[0], comm.step, "mh.gather")
-
-    @property
-    def _has_filler(self) -> bool:
-        share = self._coordinator.loaders.current
-        return share is not None and not share.own
+        share = coordinator.loaders.current
+        has_filler = share is not None and not share.own
+        return super().gather(x[:0] if has_filler and x.dim() else x)
 
 
 @contextlib.contextmanager
