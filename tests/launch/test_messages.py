@@ -8,8 +8,8 @@ import torch
 
 from manyhands._internal import state_tree
 from manyhands.errors import BadInput
-from manyhands.launch.failure_reports import describe_failure
 from manyhands.launch.protocol import EndWorker, JobFailed, JobResult
+from manyhands.launch.supervision.failures import describe_failure
 from manyhands.launch.transfer.messages import decode, encode, message_type
 
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from manyhands.launch import signals
-from manyhands.launch.signals import DEBOUNCE_S, StopRequest
+from manyhands.launch.supervision import signals
+from manyhands.launch.supervision.signals import DEBOUNCE_S, StopRequest
 
 pytestmark = pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="needs the signals of POSIX")
 

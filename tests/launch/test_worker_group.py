@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from manyhands import testing
+from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, DeadlineExceeded, PeerLost, UnknownName, WorkerFailed
-from manyhands.launch.failure_reports import describe_exit_code
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.testing import run_ranks

@@ -25,7 +25,7 @@ from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder, 
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.spec import HostSpec, parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
-from manyhands.launch.signals import catch_stop
+from manyhands.launch.supervision.signals import catch_stop
 from manyhands.scripts.sweeps.capacity import choose_threads
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.hosts import TrialDealer

@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from manyhands.launch.hosts.events import is_supervised
-from manyhands.launch.signals import StopRequest
+from manyhands.launch.supervision.signals import StopRequest
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from manyhands.launch.failure_reports import FailureReport
+from manyhands.launch.supervision.failures import FailureReport
 from manyhands.launch.transfer.messages import message_type
 
 #: Alone, asks which step a worker has begun; followed by a step, ends the run before that step. Encoded messages begin

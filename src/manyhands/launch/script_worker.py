@@ -18,8 +18,8 @@ from manyhands._internal.cuda_requests import note_cuda_error
 from manyhands._internal.host import system
 from manyhands._internal.registry import import_object
 from manyhands.engine.autostart.script_end import enclose_script
-from manyhands.launch.failure_reports import describe_failure
 from manyhands.launch.protocol import JobFailed, JobResult, StartJob
+from manyhands.launch.supervision.failures import describe_failure
 from manyhands.launch.transfer.messages import decode
 from manyhands.launch.worker_process import (
     ORPHAN_EXIT_CODE,

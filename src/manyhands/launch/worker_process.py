@@ -29,7 +29,6 @@ from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transport import WorkerSlot
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.launch.failure_reports import describe_failure
 from manyhands.launch.interruption import HaltState
 from manyhands.launch.protocol import (
     HALT,
@@ -42,6 +41,7 @@ from manyhands.launch.protocol import (
     WorkerHello,
     WorkerReady,
 )
+from manyhands.launch.supervision.failures import describe_failure
 from manyhands.launch.transfer.messages import decode, encode, message_type
 
 #: Exit status of a worker whose launcher is gone.
@@ -207,11 +207,6 @@ def prepare_process(setup: WorkerSetup) -> None:
     # Ctrl-C reaches the whole terminal group; the launcher decides what happens, so that it happens once.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
-
-
-def main(folder: str) -> None:
-    """Run a worker started by ``mpiexec``."""
-    serve(*connect_mpi_rank(folder))
 
 
 def connect_mpi_rank(folder: str) -> tuple[WorkerSetup, Connection]:

@@ -4,8 +4,7 @@ import math
 
 import pytest
 
-from manyhands.launch.hosts import output
-from manyhands.launch.hosts.events import RankOutput
+from manyhands.launch.supervision import output
 
 
 @pytest.fixture
@@ -16,7 +15,7 @@ def printer(monkeypatch):
 
 def write(printer, *pieces):
     for rank, data in pieces:
-        printer.write(RankOutput("ab"[rank], rank, 1, data))
+        printer.write(rank, 1, data)
 
 
 def test_line_of_another_rank_waits_until_rank_0_has_ended_its_own(printer, capsys):

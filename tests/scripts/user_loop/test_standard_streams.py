@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from manyhands.launch.held_lines import StderrDeduplicator
+from manyhands.launch.supervision.output import StderrDeduplicator
 from tests.scripts.user_loop.launching import PATIENCE_S, RUN, needs, write
 
 pytestmark = pytest.mark.timeout(300)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal
 
@@ -16,7 +15,7 @@ from manyhands.launch.hosts.attempt import AttemptResult
 from manyhands.launch.hosts.detached import DetachedRun, RunLeft, read_job
 from manyhands.launch.hosts.spec import HostSpec
 from manyhands.launch.hosts.supervisor import HostSupervisor
-from manyhands.launch.signals import COMMAND_GRACE_S, STOP_SIGNALS, handle_signals
+from manyhands.launch.supervision.signals import COMMAND_GRACE_S, STOP_SIGNALS, handle_signals
 
 #: How long ``stop`` waits for a command that follows the run to save and fetch it.
 HAND_OVER_TIMEOUT_S = 2 * COMMAND_GRACE_S
@@ -79,12 +78,10 @@ def _supervise(run: DetachedRun, state: dict[str, Any]) -> int:
             return output.EXIT_INTERRUPTED if run.purpose == "attach" else 1
 
 
-@contextlib.contextmanager
-def leave_on_signals() -> Iterator[None]:
-    """Make Ctrl-C, SIGTERM and SIGHUP raise `RunLeft` in the block."""
+def leave_on_signals() -> contextlib.ExitStack:
+    """Make Ctrl-C, SIGTERM and SIGHUP raise `RunLeft` until the result is closed."""
 
     def leave(*_: object) -> None:
         raise RunLeft
 
-    with handle_signals(dict.fromkeys(STOP_SIGNALS, leave)):
-        yield
+    return handle_signals(dict.fromkeys(STOP_SIGNALS, leave))

@@ -9,9 +9,7 @@ import contextlib
 import dataclasses
 import multiprocessing
 import os
-import time
 from collections.abc import Callable, Sequence
-from multiprocessing import reduction
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -19,9 +17,8 @@ from manyhands._internal.host import system
 from manyhands._internal.main_module import can_rerun_main, hide_main_module
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.launch.failure_reports import describe_exit_code
 from manyhands.launch.groups import fork_server
-from manyhands.launch.groups.process_group import START_TIMEOUT_S, RendezvousGroup
+from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
 from manyhands.launch.hash_seed import add_hash_seed, export_hash_seed
 from manyhands.launch.transfer.object_transfer import PackedObjects
 from manyhands.launch.worker_process import ORPHAN_EXIT_CODE, WorkerSetup, serve
@@ -40,7 +37,7 @@ _MAIN_ADVICE = (
 class _SentDescriptor:
     """A file descriptor that is sent to a process while it starts.
 
-    `DupFd` must be called while the process is being pickled: otherwise multiprocessing serves the descriptor from a
+    It must be exported while the process is being pickled: otherwise multiprocessing serves the descriptor from a
     thread and a socket of this process.
     """
 
@@ -48,46 +45,33 @@ class _SentDescriptor:
         self._fd = fd
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _identity, (reduction.DupFd(self._fd),)
+        return system.import_descriptor, (system.export_descriptor(self._fd),)
 
 
-def _identity(handle: Any) -> Any:
-    return handle
-
-
-class ForkserverGroup(RendezvousGroup):
+class ForkserverGroup(SubprocessGroup):
     """Workers forked from a server that has already imported torch."""
 
     def __init__(self, setups: Sequence[WorkerSetup], live: Any) -> None:
         super().__init__(setups[0].transport, len(setups))
-        self._processes: list[Any] = []
         self._needs_main = False
-        self._ties = contextlib.ExitStack()
         context = multiprocessing.get_context(system.START_METHOD)
         fork_server.start()
         packed_objects = PackedObjects(live)
         self._rendezvous = get_transport(self.transport).rendezvous(self.size)
         environment, folder = add_hash_seed(os.environ), self._rendezvous.folder
-        try:
+        with contextlib.closing(packed_objects), self._abandon_on_error():
             for setup in [dataclasses.replace(s, environment=environment, team_folder=folder) for s in setups]:
                 own_end, worker_end = context.Pipe()
                 self._connections.append(own_end)
-                try:
-                    self._processes.append(self._start_with_fallback(context, setup, worker_end, packed_objects))
-                finally:
-                    worker_end.close()
-            self._send_to_all(packed_objects.pack().text)
+                with worker_end:
+                    self._adopt(self._start_with_fallback(context, setup, worker_end, packed_objects))
+            self._send_to_all(packed_objects.pack())
             try:
                 self._collect(deadline_s=max(START_TIMEOUT_S, setups[0].timeout_s))
             except WorkerFailed as e:
                 if self._needs_main and not e.traceback:  # it died while it ran the main script
                     raise BadInput(f"{e}. {_MAIN_ADVICE}") from None
                 raise
-        except BaseException:
-            self.abandon()
-            raise
-        finally:
-            packed_objects.forget()
 
     def _start_with_fallback(self, context: Any, setup: WorkerSetup, worker_end: Any, live: PackedObjects) -> Any:
         if not self._needs_main:
@@ -98,7 +82,8 @@ class ForkserverGroup(RendezvousGroup):
                 if type(e).__name__ not in _UNSENDABLE_ERRORS:
                     raise
                 # Something of __main__ is among the live objects, so the worker must run the main script, too.
-                _check_main(e)
+                if not can_rerun_main():  # such as a notebook
+                    raise _make_unsendable_error(e) from None
                 self._needs_main = True
         try:
             return self._start(context, setup, worker_end, live)
@@ -109,7 +94,7 @@ class ForkserverGroup(RendezvousGroup):
 
     def _start(self, context: Any, setup: WorkerSetup, worker_end: Any, live: PackedObjects) -> Any:
         memory_fd = self._rendezvous.memory_fd
-        memory = _SentDescriptor(memory_fd) if memory_fd >= 0 else None
+        memory = _SentDescriptor(memory_fd) if memory_fd >= 0 else -1
         is_spawned = system.START_METHOD == "spawn"
         process: Any = (context.Process if is_spawned else fork_server.ForkedProcess)(
             target=_serve_forked,
@@ -121,42 +106,12 @@ class ForkserverGroup(RendezvousGroup):
             live.pack()
         with export_hash_seed(), fork_server.block_interrupts() if is_spawned else contextlib.nullcontext():
             process.start()
-        self._ties.enter_context(system.tie_to_this_process(process.pid))
         return process
 
-    @property
-    def pids(self) -> list[int]:
-        """Process ids of the workers."""
-        return [p.pid for p in self._processes]
-
-    def _describe_exit(self, rank: int) -> str | None:
-        if rank >= len(self._processes):
-            return None
-        code = self._processes[rank].exitcode
-        return None if code is None else describe_exit_code(code)
-
     def _stop_processes(self, timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
-        for process in self._processes:
-            process.join(max(0.0, deadline - time.monotonic()))
-        for process in self._processes:
-            if process.exitcode is None:
-                process.kill()
-        for process in self._processes:
-            process.join()
-            process.close()
-        self._processes = []
-        self._ties.close()
-        self._rendezvous.close()
-
-
-def _check_main(error: Exception) -> None:
-    """Reject objects defined in a main program that workers cannot rerun, such as a notebook."""
-    if getattr(multiprocessing.current_process(), "_inheriting", False):
-        # This process is a worker that runs the user's script again. The launcher reports the error.
-        raise SystemExit(1)
-    if not can_rerun_main():
-        raise _make_unsendable_error(error) from None
+        super()._stop_processes(timeout_s)
+        while self._processes:
+            self._processes.pop().close()
 
 
 def _make_unsendable_error(error: Exception) -> BadInput:
@@ -168,11 +123,11 @@ def _make_unsendable_error(error: Exception) -> BadInput:
     )
 
 
-def _serve_forked(setup: WorkerSetup, connection: Connection, memory: Any, unpack: Callable[[bytes], Any]) -> None:
+def _serve_forked(setup: WorkerSetup, connection: Connection, memory_fd: int, unpack: Callable[[bytes], Any]) -> None:
     try:
         text = connection.recv_bytes()
     except (EOFError, OSError):
         raise SystemExit(ORPHAN_EXIT_CODE) from None
     live = unpack(text)
     del text
-    serve(setup, connection, memory.detach() if memory is not None else -1, live)
+    serve(setup, connection, memory_fd, live)

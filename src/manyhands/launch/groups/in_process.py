@@ -11,9 +11,9 @@ from manyhands._internal.registry import import_object
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transport import Transport
 from manyhands.errors import ManyhandsError, WorkerFailed
-from manyhands.launch.failure_reports import format_user_traceback
 from manyhands.launch.groups.base import ReportCallback, WorkerGroup
 from manyhands.launch.interruption import HaltState, halt_together
+from manyhands.launch.supervision.failures import format_user_traceback
 from manyhands.launch.worker_process import WorkerContext
 
 

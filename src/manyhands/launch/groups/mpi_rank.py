@@ -8,4 +8,4 @@ if __name__ == "__main__":
     with paused_gc():
         from manyhands.launch import worker_process
 
-    worker_process.main(sys.argv[1])
+    worker_process.serve(*worker_process.connect_mpi_rank(sys.argv[1]))

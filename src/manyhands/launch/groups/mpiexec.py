@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import os
 import secrets
-import signal
 import subprocess
 import sys
 import time
@@ -15,7 +13,7 @@ from multiprocessing import reduction
 from multiprocessing.connection import Listener
 from typing import Any
 
-from manyhands._internal.host import socket_paths
+from manyhands._internal.host import socket_paths, system
 from manyhands._internal.host.placement import BINDING_VARIABLES
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transports.mpi.launcher import MPI_MISMATCH_MESSAGE, build_environment, mpiexec
@@ -25,13 +23,14 @@ from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGro
 from manyhands.launch.groups.scripts import ScriptStart
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.protocol import WorkerHello
-from manyhands.launch.signals import FAILURE_GRACE_S
+from manyhands.launch.supervision.processes import signal_processes, wait_for_exit
+from manyhands.launch.supervision.signals import FAILURE_GRACE_S
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.launch.worker_process import WorkerSetup
 
 
 class MpiexecGroup(SubprocessGroup):
-    """Workers started by ``mpiexec``. With a ``script``, they are as those of a `ScriptGroup`."""
+    """Workers started by ``mpiexec``, the one child. With a ``script``, they are as those of a `ScriptGroup`."""
 
     def __init__(self, setups: Sequence[WorkerSetup], live: Any, script: ScriptStart | None = None) -> None:
         super().__init__(setups[0].transport, len(setups))
@@ -40,10 +39,9 @@ class MpiexecGroup(SubprocessGroup):
                 "live objects cannot be sent to workers under mpiexec. Give model and data as text or as "
                 "my_module:factory, or use another transport."
             )
-        self._folder = RendezvousFolder(socket_paths.find_socket_dir())
+        self._rendezvous = RendezvousFolder(socket_paths.find_socket_dir())
         self._pids: dict[int, int] = {}
-        self._process: subprocess.Popen[bytes] | None = None
-        folder = self._folder.path
+        folder = self._rendezvous.path
         key = secrets.token_bytes(32)
         (folder / "key").touch(mode=0o600)
         (folder / "key").write_bytes(key)
@@ -55,36 +53,33 @@ class MpiexecGroup(SubprocessGroup):
         else:
             words = list(script.words)
             variables = script.make_variables(build_environment(), {"folder": str(folder)})
-        try:
+        with self._abandon_on_error():
             with Listener(str(folder / "socket"), "AF_UNIX", backlog=len(setups), authkey=key) as listener:
-                self._process = subprocess.Popen(
+                process = subprocess.Popen(
                     [*mpiexec(len(setups)), sys.executable, *words],
                     stdin=subprocess.DEVNULL,
                     env=add_hash_seed(variables),
                     stdout=sys.stderr.fileno() if script is None and _has_fileno(sys.stderr) else None,
                     start_new_session=True,
                 )
-                is_one_group = self._accept(listener)
+                self._processes.append(process)
+                is_one_group = self._accept(listener, process)
             if script is None:
                 self._collect(deadline_s=START_TIMEOUT_S)
             elif is_one_group:  # mpiexec would read all input, whether or not the script does
                 reduction.send_handle(self._connections[0], 0, self._pids[0])
-        except BaseException:
-            self.abandon()
-            raise
         if not is_one_group:
             self.close()
             raise BadInput(f"transport mpi with {self.size} workers: {MPI_MISMATCH_MESSAGE}")
 
-    def _accept(self, listener: Listener) -> bool:
+    def _accept(self, listener: Listener, process: subprocess.Popen[bytes]) -> bool:
         """Wait until all workers have connected; return whether they have different ranks."""
         is_one_group = True
         by_rank: dict[int, Any] = {}
         listener._listener._socket.settimeout(0.1)  # type: ignore[attr-defined]
         deadline = time.monotonic() + START_TIMEOUT_S
         while len(by_rank) < self.size:
-            assert self._process is not None
-            if (status := self._process.poll()) is not None or time.monotonic() > deadline:
+            if (status := process.poll()) is not None or time.monotonic() > deadline:
                 missing = sorted(set(range(self.size)) - set(by_rank))
                 what = f"stalled for {START_TIMEOUT_S:.0f} s" if status is None else f"ended with status {status}"
                 raise WorkerFailed(
@@ -112,37 +107,23 @@ class MpiexecGroup(SubprocessGroup):
         return [self._pids[r] for r in sorted(self._pids)]
 
     def _describe_exit(self, rank: int) -> str | None:
-        pid = self._pids.get(rank)
-        if pid is None:
-            return None
         try:
-            os.kill(pid, 0)
+            os.kill(self._pids[rank], 0)
         except ProcessLookupError:
             return "ended"
         return None
 
     def _list_exit_codes(self) -> list[int | None]:
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            return [self._process.wait(FAILURE_GRACE_S)] if self._process else []  # one for all
-        return []
+        return [wait_for_exit(process, FAILURE_GRACE_S) for process in self._processes]  # one for all
 
     def _stop_processes(self, timeout_s: float) -> None:
-        if self._process is not None:
-            try:
-                self._process.wait(timeout_s)
-            except subprocess.TimeoutExpired:
-                for pid in self._pids.values():
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(pid, signal.SIGKILL)
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(self._process.pid, signal.SIGTERM)
-                try:
-                    self._process.wait(2.0)
-                except subprocess.TimeoutExpired:
-                    with contextlib.suppress(ProcessLookupError):
-                        os.killpg(self._process.pid, signal.SIGKILL)
-                    self._process.wait()
-        self._folder.close()
+        for process in self._processes:
+            if wait_for_exit(process, timeout_s) is None:
+                signal_processes(self._pids.values(), "SIGKILL")
+                system.signal_group(process.pid, "SIGTERM")
+                if wait_for_exit(process, 2.0) is None:
+                    system.signal_group(process.pid, "SIGKILL")
+                    process.wait()
 
 
 def _has_fileno(stream: Any) -> bool:

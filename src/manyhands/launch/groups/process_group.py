@@ -7,16 +7,15 @@ import logging
 import math
 import selectors
 import time
-from abc import abstractmethod
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
 from manyhands import errors
 from manyhands._internal.host import system
+from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands.communication.transport import Rendezvous
 from manyhands.errors import BadInput
-from manyhands.launch.failure_reports import FailureReport, make_exit_error, raise_cause
 from manyhands.launch.groups.base import ReportCallback, WorkerGroup
 from manyhands.launch.interruption import UNREACHABLE_STEP, find_halt_step
 from manyhands.launch.protocol import (
@@ -30,7 +29,9 @@ from manyhands.launch.protocol import (
     StepBegun,
     WorkerReady,
 )
-from manyhands.launch.signals import FAILURE_GRACE_S
+from manyhands.launch.supervision.failures import FailureReport, make_exit_error, raise_cause
+from manyhands.launch.supervision.processes import end_processes, get_exit_code
+from manyhands.launch.supervision.signals import FAILURE_GRACE_S
 from manyhands.launch.transfer.messages import decode, encode
 
 log = logging.getLogger(__name__)
@@ -49,6 +50,9 @@ class SubprocessGroup(WorkerGroup):
     def __init__(self, transport: str, size: int) -> None:
         super().__init__(transport, size)
         self._connections: list[Connection] = []
+        self._processes: list[Any] = []  # of `subprocess` or `multiprocessing`
+        self._ties = contextlib.ExitStack()
+        self._rendezvous = Rendezvous()  # through which the workers meet, and learn of each other's ends
         self._closed = False
         self._halting = self._pausing = False
         self._begun: dict[int, int] | None = None  # by rank, once the workers are asked to halt or pause
@@ -70,26 +74,28 @@ class SubprocessGroup(WorkerGroup):
     def end_pause(self) -> None:
         self._pausing, self._begun, self._settled = False, None, False
 
-    def _announce_loss(self, rank: int) -> bool:
-        """Notify the other workers to continue without ``rank``; return False if that is impossible."""
-        return False
+    @property
+    def pids(self) -> list[int]:
+        """Process ids of the workers."""
+        return [process.pid for process in self._processes]
 
-    def _announce_failure(self, rank: int) -> None:
-        """Notify the other workers that ``rank`` has failed, if that is possible."""
+    def _adopt(self, process: Any) -> None:
+        """Make the process of the next rank end with this group."""
+        self._processes.append(process)
+        self._ties.enter_context(system.tie_to_this_process(process.pid))
 
-    @abstractmethod
     def _describe_exit(self, rank: int) -> str | None:
         """Return a description of how a worker's process exited, or None if it is still running."""
-
-    def _get_step(self, rank: int) -> int | None:
-        return None
+        code = get_exit_code(self._processes[rank])
+        return None if code is None else describe_exit_code(code)
 
     def _list_exit_codes(self) -> list[int | None]:
         """Return the exit code of each worker that has ended, if that is known."""
-        return []
+        return list(map(get_exit_code, self._processes))
 
     def _stop_processes(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for the workers to exit, then kill those that remain."""
+        end_processes(self._processes, timeout_s)
 
     def run(
         self,
@@ -103,20 +109,17 @@ class SubprocessGroup(WorkerGroup):
         if self._closed:
             raise BadInput("this worker group is closed; make a new one.")
         messages = [encode(StartJob(job)), encode(arguments)]
-        try:
+        with self._abandon_on_error():
             for message in messages:
                 self._send_to_all(message)
             return self._collect(report=report, deadline_s=deadline_s, may_lose=may_lose)
-        except BaseException:
-            self.abandon()
-            raise
 
     def run_script(
         self, job: str, *arguments: Any, report: ReportCallback | None = None, deadline_s: float | None = None
     ) -> None:
         """Do what `run` does for a job that encloses a script (`script_worker`), and wait for the workers to exit."""
         end_at = time.monotonic() + (deadline_s or math.inf)
-        try:
+        with self._abandon_on_error():
             for message in (encode(StartJob(job)), encode(arguments)):
                 self._send_to_all(message)
             try:
@@ -128,9 +131,6 @@ class SubprocessGroup(WorkerGroup):
                 raise
             self._wait_for_exits(end_at)  # Python waits for the script's children
             self._check_exit_codes(bool)
-        except BaseException:
-            self.abandon()
-            raise
 
     def _wait_for_exits(self, end_at: float) -> None:
         while not all(map(self._describe_exit, self._finished)) and time.monotonic() < (self._end_at or end_at):
@@ -196,7 +196,7 @@ class SubprocessGroup(WorkerGroup):
                         if is_final:
                             self._finished.add(rank)
                             ended.add(rank)
-                            self._announce_failure(rank)
+                            self._rendezvous.fail(rank)
                     case StepBegun(step) if self._begun is not None:
                         self._begun[rank] = step
                     case JobReport(value) if report is not None:
@@ -221,7 +221,7 @@ class SubprocessGroup(WorkerGroup):
         if len(results) + len(ended) < self.size:
             late_ranks = [r for r in range(self.size) if r not in results]
             raise errors.DeadlineExceeded(
-                late_ranks[0], "its own job to end", self._get_step(late_ranks[0]), deadline_s or 0.0, "run"
+                late_ranks[0], "its own job to end", self._rendezvous.get_step(late_ranks[0]), deadline_s or 0.0, "run"
             )
         return [results.get(r) for r in range(self.size)]
 
@@ -245,13 +245,13 @@ class SubprocessGroup(WorkerGroup):
         self, rank: int, *, may_be_lost: bool, survived: list[FailureReport], failures: list[FailureReport]
     ) -> None:
         death = self._make_death_report(rank)
-        if may_be_lost and self._announce_loss(rank):
+        if may_be_lost and self._rendezvous.report_lost_rank(rank):
             log.warning("worker %d is lost (%s); the others continue", rank, death.reason)
             survived.append(death)
             self.lost.add(rank)
         else:
             failures.append(death)
-            self._announce_failure(rank)
+            self._rendezvous.fail(rank)
 
     def _make_death_report(self, rank: int) -> FailureReport:
         ending = None
@@ -260,7 +260,7 @@ class SubprocessGroup(WorkerGroup):
                 break
             time.sleep(0.01)
         reason = f"its process {ending or 'closed its connection'}"
-        return FailureReport(rank=rank, step=self._get_step(rank), reason=reason)
+        return FailureReport(rank=rank, step=self._rendezvous.get_step(rank), reason=reason)
 
     def request_exit(self) -> None:
         if not self._closed:
@@ -272,28 +272,20 @@ class SubprocessGroup(WorkerGroup):
             self.request_exit()
             self._shut_down(EXIT_TIMEOUT_S)
 
-    def abandon(self) -> None:
-        """End the workers at once, whatever they are doing."""
-        if not self._closed:
-            self._shut_down(0.0)
+    @contextlib.contextmanager
+    def _abandon_on_error(self) -> Iterator[None]:
+        """End the workers at once, whatever they are doing, if the block raises."""
+        try:
+            yield
+        except BaseException:
+            if not self._closed:
+                self._shut_down(0.0)
+            raise
 
     def _shut_down(self, timeout_s: float) -> None:
         self._closed, self.poll = True, None
         self._stop_processes(timeout_s)
+        self._ties.close()
+        self._rendezvous.close()
         for connection in self._connections:
             connection.close()
-
-
-class RendezvousGroup(SubprocessGroup):
-    """A group whose workers meet through a `Rendezvous` of the launcher, which tells them of each other's ends."""
-
-    _rendezvous: Rendezvous
-
-    def _announce_loss(self, rank: int) -> bool:
-        return self._rendezvous.report_lost_rank(rank)
-
-    def _announce_failure(self, rank: int) -> None:
-        self._rendezvous.fail(rank)
-
-    def _get_step(self, rank: int) -> int | None:
-        return self._rendezvous.get_step(rank)

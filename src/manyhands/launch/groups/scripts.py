@@ -9,16 +9,13 @@ import multiprocessing
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from manyhands._internal.host import system
 from manyhands.communication import get_transport
-from manyhands.communication.transport import Rendezvous
 from manyhands.engine.autostart.record import StartRecord
-from manyhands.launch.failure_reports import describe_exit_code
-from manyhands.launch.groups.process_group import RendezvousGroup
+from manyhands.launch.groups.process_group import SubprocessGroup
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.transfer.messages import encode
 from manyhands.launch.worker_process import WorkerSetup
@@ -41,21 +38,16 @@ class ScriptStart:
         )
 
 
-class ScriptGroup(RendezvousGroup):
+class ScriptGroup(SubprocessGroup):
     """Each worker leads a process group, so the terminal signals only the launcher."""
 
     def __init__(self, setups: Sequence[WorkerSetup], script: ScriptStart) -> None:
         super().__init__(setups[0].transport, len(setups))
-        self._processes: list[subprocess.Popen[bytes]] = []
-        self._ties = contextlib.ExitStack()
-        transport = get_transport(self.transport)
-        self._rendezvous = Rendezvous() if transport.is_single_worker() else transport.rendezvous(self.size)
-        try:
+        if not (transport := get_transport(self.transport)).is_single_worker():
+            self._rendezvous = transport.rendezvous(self.size)
+        with self._abandon_on_error():
             for setup in setups:
                 self._start(dataclasses.replace(setup, team_folder=self._rendezvous.folder), script)
-        except BaseException:
-            self.abandon()
-            raise
 
     def _start(self, setup: WorkerSetup, script: ScriptStart) -> None:
         own_end, worker_end = multiprocessing.Pipe()
@@ -69,33 +61,9 @@ class ScriptGroup(RendezvousGroup):
                 process_group=None if system.IS_WINDOWS else 0,
                 **_pass_on([x for x in (worker_end.fileno(), self._rendezvous.memory_fd) if x >= 0]),
             )
-        self._processes.append(process)
-        self._ties.enter_context(system.tie_to_this_process(process.pid))
+        self._adopt(process)
         with contextlib.suppress(OSError):  # its death is reported later
             own_end.send_bytes(encode(setup))
-
-    @property
-    def pids(self) -> list[int]:
-        """Process ids of the workers."""
-        return [process.pid for process in self._processes]
-
-    def _list_exit_codes(self) -> list[int | None]:
-        return [process.poll() for process in self._processes]
-
-    def _describe_exit(self, rank: int) -> str | None:
-        code = self._processes[rank].poll()
-        return None if code is None else describe_exit_code(code)
-
-    def _stop_processes(self, timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
-        for process in self._processes:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(max(0.0, deadline - time.monotonic()))
-            process.kill()
-        for process in self._processes:
-            process.wait()
-        self._ties.close()
-        self._rendezvous.close()
 
 
 def _pass_on(handles: Sequence[int]) -> dict[str, Any]:

@@ -11,7 +11,6 @@ checks, links      what is compared and tried before the start
 files/             the files that go to the hosts, between them, and back
 attempt, events    one start of all ranks, and what they report
 detached           the record by which a later command takes over
-output             what the ranks print
 recovery           the loop around attempts, with `host_pool`, `saved_work` and `restart`
 remote/            what runs on a host
 

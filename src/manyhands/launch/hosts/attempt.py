@@ -31,14 +31,14 @@ from typing import Literal
 
 from manyhands._internal import cuda_requests, shortcuts
 from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED, describe_exit_code
-from manyhands.launch.hosts.connection import HostConnection, HostProblem
+from manyhands.launch.hosts.connection import HostConnection, HostProblem, ask_all
 from manyhands.launch.hosts.detached import DetachedRun, RunLeft
 from manyhands.launch.hosts.events import HostEvent, HostLoss, RankExit, RankNotice, RankOutput
 from manyhands.launch.hosts.job import HostJob
-from manyhands.launch.hosts.output import RankOutputPrinter
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.interruption import EXIT_PAUSED
-from manyhands.launch.signals import COMMAND_GRACE_S, FAILURE_GRACE_S, SCRIPT_GRACE_S, StopRequest
+from manyhands.launch.supervision.output import RankOutputPrinter
+from manyhands.launch.supervision.signals import COMMAND_GRACE_S, FAILURE_GRACE_S, SCRIPT_GRACE_S, StopRequest
 
 log = logging.getLogger(__name__)
 
@@ -134,9 +134,7 @@ class HostAttempt:
                 if not any(host.loss for host in self._hosts):
                     self._fail(AttemptResult("failed", 1, str(e), e.host))
             # An answer also shows that the host is alive: ranks may notice its loss before the supervisor does.
-            for host, answer in [(host, host.request("kill_ranks")) for host in self._hosts]:
-                with contextlib.suppress(HostProblem):
-                    host.wait(answer)
+            ask_all(self._hosts, "kill_ranks")
             self._handle_waiting(observe)
             result = self._conclude()
             self._output.finish(result.rank)
@@ -287,7 +285,7 @@ class HostAttempt:
             return
         match event:
             case RankOutput():
-                self._output.write(event)
+                self._output.write(event.rank, event.stream, event.data)
             case RankNotice(kind="line") if event.rank or not self._output.is_holding:  # rank 0 has also written it
                 self._output.add_line(event.rank, event.values["line"])
             case RankNotice(kind="abandoned"):

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import subprocess
 import tempfile
 import threading
 from collections.abc import Sequence
 from typing import BinaryIO, cast
 
+from manyhands._internal.host.system import signal_group
 from manyhands.launch.hosts.channel import GREETING, Channel
 from manyhands.launch.hosts.session import HostSession
+from manyhands.launch.supervision.processes import wait_for_exit
 
 #: How many heartbeat intervals logging in and starting Python may take.
 LOGIN_INTERVALS = 40
@@ -58,7 +59,7 @@ class HostLogin:
                 session.adopt(self.channel.receive())
         except (OSError, EOFError, ValueError) as e:
             if not isinstance(e, TimeoutError):
-                self._wait_for_exit()
+                wait_for_exit(self._process, CLOSE_TIMEOUT_S)
             return False
         self._writer = session.attach(self.channel, lambda: None)
         return True
@@ -69,26 +70,21 @@ class HostLogin:
             self._writer.join(CLOSE_TIMEOUT_S)
             if not self._writer.is_alive():
                 self._input.close()
-                self._wait_for_exit(CLOSE_TIMEOUT_S if waits else LEAVE_S)
+                wait_for_exit(self._process, CLOSE_TIMEOUT_S if waits else LEAVE_S)
 
     def kill(self) -> None:
         """Kill the process and its group, which also ends a read or write that blocks."""
         if self._process.poll() is None:
-            with contextlib.suppress(OSError):
-                os.killpg(self._process.pid, signal.SIGKILL)
+            signal_group(self._process.pid, "SIGKILL")
 
     def close(self) -> None:
         """Kill the process, and release its files. Nothing may read from the channel any more."""
         self.kill()
-        self._wait_for_exit()
+        wait_for_exit(self._process, CLOSE_TIMEOUT_S)
         if self._writer is not None:
             self._writer.join(CLOSE_TIMEOUT_S)
         for file in (self._input, self._output, self._errors):
             file.close()
-
-    def _wait_for_exit(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(timeout_s)
 
     def read_errors(self) -> str:
         """Return the end of what ssh and the agent have written to standard error."""

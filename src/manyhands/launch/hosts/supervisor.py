@@ -27,9 +27,9 @@ from manyhands.launch.hosts.events import HostEvent, RankOutput
 from manyhands.launch.hosts.files.command import CommandFiles
 from manyhands.launch.hosts.job import HostJob as HostJob
 from manyhands.launch.hosts.outage import OutageWatch
-from manyhands.launch.hosts.output import write_stream
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.spec import HostSpec
+from manyhands.launch.supervision.output import write_stream
 
 log = logging.getLogger(__name__)
 

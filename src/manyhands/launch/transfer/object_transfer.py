@@ -43,29 +43,36 @@ _arriving = threading.local()
 class PackedObjects:
     """Python objects, such as a model and a data set, serialized once for any number of starting worker processes.
 
-    It arrives as a function that makes the objects of ``pack().text``, which is sent afterwards. As an argument, a long
+    It arrives as a function that makes the objects of `pack`'s text, which is sent afterwards. As an argument, a long
     text would block the launcher until each spawned worker has imported torch, and forever if one dies before that.
     """
 
     def __init__(self, live: Any) -> None:
         self._live = live
-        self._packed: _PickledPayload | None = None
+        self._text: bytes | None = None
+        #: Where the bytes of tensors are: those of modules, the others, and the descriptor and size of each large one.
+        self.own, self.common = _AppendOnlyFile(), _AppendOnlyFile()
+        self.large: list[tuple[int, int]] = []
 
-    def forget(self) -> None:
+    def close(self) -> None:
         """Release the serialized data in this process; workers that have received the objects are unaffected."""
-        if self._packed is not None:
-            self._packed.close()
-            self._packed = None
+        self._text = None
+        self.own.close()
+        self.common.close()
+        self.large.clear()
 
-    def pack(self) -> _PickledPayload:
-        """Serialize the objects, unless that has been done."""
-        self._packed = self._packed or _PickledPayload(self._live)
-        return self._packed
+    def pack(self) -> bytes:
+        """Pickle the objects, unless that has been done, and return the text."""
+        if self._text is None:
+            self.close()  # an earlier try may have failed halfway
+            _StoragePickler(text := io.BytesIO(), self).dump(self._live)
+            self._text = text.getvalue()
+        return self._text
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-        packed = self.pack()
-        files = [None if file.fd < 0 else system.export_descriptor(file.fd) for file in (packed.own, packed.common)]
-        return partial, (_unpack, *files, [(system.export_descriptor(fd), size_B) for fd, size_B in packed.large])
+        self.pack()
+        files = [None if file.fd < 0 else system.export_descriptor(file.fd) for file in (self.own, self.common)]
+        return partial, (_unpack, *files, [(system.export_descriptor(fd), size_B) for fd, size_B in self.large])
 
 
 class _AppendOnlyFile:
@@ -93,31 +100,13 @@ class _AppendOnlyFile:
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
-
-
-class _PickledPayload:
-    """The objects of `PackedObjects`, pickled, with the bytes of tensors in files."""
-
-    def __init__(self, live: Any) -> None:
-        self.own, self.common = _AppendOnlyFile(), _AppendOnlyFile()
-        self.large: list[tuple[int, int]] = []
-        text = io.BytesIO()
-        try:
-            _StoragePickler(text, self).dump(live)
-        except BaseException:
-            self.close()
-            raise
-        self.text = text.getvalue()
-
-    def close(self) -> None:
-        self.own.close()
-        self.common.close()
+            self.size_B = 0
 
 
 class _StoragePickler(ForkingPickler):
     """Pickles objects, but puts the bytes of tensors into files."""
 
-    def __init__(self, text: io.BytesIO, packed: _PickledPayload) -> None:
+    def __init__(self, text: io.BytesIO, packed: PackedObjects) -> None:
         super().__init__(text)
         self._packed = packed
         self._owned: set[int] = set()  # storages of modules

@@ -30,8 +30,8 @@ from manyhands.engine.autostart.workspace import audit
 from manyhands.engine.autostart.workspace.plan import Workspace
 from manyhands.engine.autostart.workspace.written import CONTROL, collect_files, iter_written
 from manyhands.launch.hash_seed import add_hash_seed
-from manyhands.launch.hosts.remote import process_tree
-from manyhands.launch.signals import SCRIPT_GRACE_S
+from manyhands.launch.supervision import processes
+from manyhands.launch.supervision.signals import SCRIPT_GRACE_S
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.inputs import TrialLog
 from manyhands.scripts.sweeps.output import TrialOutput
@@ -87,7 +87,7 @@ class TrialKeeper:
             nothing = os.open(os.devnull, os.O_RDWR)
             for stream in range(3):
                 os.dup2(nothing, stream)
-            process_tree.adopt_orphans()
+            processes.adopt_orphans()
             placement.take_share(placement.read_allowed_cpus(), *share, self._sweep.threads)
             keep()
         except BaseException as e:
@@ -113,7 +113,7 @@ class TrialKeeper:
                     ChildProcessError
                 ):  # it adopts orphans, so then there is nothing to search for
                     os.waitpid(-1, os.WNOHANG)
-                    process_tree.kill_descendants()
+                    processes.kill_descendants()
         seconds = time.monotonic() - began
         output.finish()
         is_killed = ending == "exited" and script.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)
@@ -184,7 +184,7 @@ class TrialKeeper:
             except OSError as e:
                 os.write(2, os.fsencode(f"manyhands: the trial's workspace cannot be entered ({e}).\n"))
                 os._exit(1)
-            process_tree.set_killed_with_parent(True)
+            processes.set_killed_with_parent(True)
 
         options: dict[str, Any] = {"stdout": output, "stderr": output, "process_group": 0, "preexec_fn": confine}
         return subprocess.Popen(words, env=record.export(variables), **options), is_python

@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import selectors
-import signal
 import socket
 import time
 from collections import Counter
@@ -17,6 +16,7 @@ from pathlib import Path
 
 from manyhands.engine.autostart.workspace.written import collect_files
 from manyhands.errors import ManyhandsError
+from manyhands.launch.supervision.processes import signal_processes
 from manyhands.scripts.sweeps import capacity
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord, read_record
 from manyhands.scripts.sweeps.keeper import INTERRUPT, KILL, TrialKeeper
@@ -157,9 +157,7 @@ class TrialRunner:
             problem = trial.link.recv(2**16).decode(errors="replace")
         trial.slot.release()
         if os.waitpid(trial.pid, 0)[1]:  # the keeper itself was killed
-            for pid in capacity.list_sessions([trial.pid])[trial.pid]:
-                with contextlib.suppress(OSError):
-                    os.kill(pid, signal.SIGKILL)
+            signal_processes(capacity.list_sessions([trial.pid])[trial.pid], "SIGKILL")
         if problem:
             self._problem = f"The trial {self._describe(trial.number)} cannot be run or stored: {problem}"
         elif read_record(trial.attempt) is None:

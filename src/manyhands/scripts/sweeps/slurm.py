@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 
 from manyhands._internal import files
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.launch.signals import catch_stop
+from manyhands.launch.supervision.signals import catch_stop
 from manyhands.scripts.sweeps.folder import SweepFolder
 from manyhands.scripts.sweeps.progress import SweepProgress
 from manyhands.scripts.sweeps.runner import TICK_S, TrialQueue, TrialRunner

@@ -22,7 +22,7 @@ from typing import IO, Any
 from manyhands._internal.host_paths import LINKS_VARIABLE, link_sent_paths
 from manyhands.errors import ManyhandsError
 from manyhands.launch.hosts.channel import CHUNK_B
-from manyhands.launch.signals import catch_stop
+from manyhands.launch.supervision.signals import catch_stop
 from manyhands.scripts.sweeps.folder import SweepFolder
 from manyhands.scripts.sweeps.runner import TrialQueue, TrialRunner
 from manyhands.scripts.sweeps.sweep import ScriptSweep

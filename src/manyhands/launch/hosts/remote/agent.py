@@ -36,11 +36,12 @@ from manyhands.launch.hosts.channel import (
     run_in_background,
 )
 from manyhands.launch.hosts.outage import MIN_OUTAGE_S
-from manyhands.launch.hosts.remote import addresses, process_tree, rank_starter
+from manyhands.launch.hosts.remote import addresses, rank_starter
 from manyhands.launch.hosts.remote.hand_over import SessionFolder, accept_pipes
 from manyhands.launch.hosts.remote.peers import PeerFiles
 from manyhands.launch.hosts.remote.working_folder import WorkingFolder
 from manyhands.launch.hosts.session import SESSION_VARIABLE, HostSession
+from manyhands.launch.supervision import processes
 from manyhands.version import VERSION
 
 #: How long ranks get to save after the grace period.
@@ -213,7 +214,7 @@ class HostAgent:
 
     def _exit(self, _: object = None) -> NoReturn:
         with self._ending:
-            process_tree.kill_descendants()
+            processes.kill_descendants()
             self._session.flush(HEARTBEAT_INTERVAL_S)
             if not self._is_stored:
                 self._files.close(is_continued=False)
@@ -235,7 +236,7 @@ def main(entry: str, command: str) -> NoReturn:
         sys.exit()
     if settings.get("may_detach"):
         _leave_login(reading, writing)
-    process_tree.adopt_orphans()
+    processes.adopt_orphans()
     near, far = (end.detach() for end in socket.socketpair())
     if os.fork() == 0:
         for descriptor in (reading, writing, near):

@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 
 from manyhands.errors import CommunicationError, DeadlineExceeded, ManyhandsError, PeerLost, WorkerFailed
-from manyhands.launch.failure_reports import describe_failure
 from manyhands.launch.hosts.events import notify_supervisor
+from manyhands.launch.supervision.failures import describe_failure
 
 #: How far the chain of an error's causes is followed.
 _MAX_CAUSES = 5

@@ -26,8 +26,9 @@ from manyhands.launch.hosts.files.versions import (
     parse_listing,
     sort_current,
 )
-from manyhands.launch.hosts.remote import peer_server, process_tree
+from manyhands.launch.hosts.remote import peer_server
 from manyhands.launch.hosts.remote.working_folder import WorkingFolder
+from manyhands.launch.supervision import processes
 
 #: The shortest pause between two rounds of second copies. They share the link with the training, so after a long round
 #: the pause is this many times as long as that.
@@ -99,7 +100,7 @@ class PeerFiles:
         """Return what has been written since a count of the tree, or ever; its count now; and the files still open."""
         with (folder := self._folder).lock:
             if looks:
-                folder.scan(with_checkpoints=False, find_unfinished=process_tree.find_unfinished_files)
+                folder.scan(with_checkpoints=False, find_unfinished=processes.find_unfinished_files)
             versions = folder.tree.versions if since is None else folder.tree.list_since(since)
             news = {name: version for name, version in versions.items() if version.author and _is_shared(name)}
             return news, folder.tree.count, sorted(folder.tree.unfinished)
@@ -136,7 +137,7 @@ class PeerFiles:
         with (folder := self._folder).lock:
             offers = group_offers((host, x) for host, x in self._news.items() if host not in self._silent)
             if offers:
-                folder.scan(with_checkpoints=False, find_unfinished=process_tree.find_unfinished_files)
+                folder.scan(with_checkpoints=False, find_unfinished=processes.find_unfinished_files)
             found = {}
             for name, offered in offers.items():
                 own = folder.tree.versions.get(name, NO_FILE)
@@ -224,7 +225,7 @@ class PeerFiles:
                 wanted[name] = newest
         rivals = [] if is_restart else self._list_rivals(wanted)
         logs = [x for x in rivals if names.is_log(x) and tree.versions[x].period == wanted[x].period]
-        for name in sorted({*logs, *process_tree.find_open_files(rivals, if_unknown_s=0)}):
+        for name in sorted({*logs, *processes.find_open_files(rivals, if_unknown_s=0)}):
             notes.append(f"workers on several hosts write {name}, and each host keeps its own until the end")
             del wanted[name]
         return wanted

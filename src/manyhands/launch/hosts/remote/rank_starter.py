@@ -33,7 +33,7 @@ from manyhands.launch.hosts.channel import Channel, HostMessage, answer_request
 from manyhands.launch.hosts.events import NOTICE_VARIABLE
 from manyhands.launch.hosts.files.originals import import_originals
 from manyhands.launch.hosts.job import REPORTS_VARIABLE, TORCHRUN_VARIABLE
-from manyhands.launch.hosts.remote import process_tree
+from manyhands.launch.supervision import processes
 
 #: The number of a rank's third pipe, after standard output and standard error.
 _NOTICES = 3
@@ -57,10 +57,10 @@ def serve(descriptor: int, entry: str, command: str) -> NoReturn:
     starter = RankStarter(descriptor)
     try:
         os.setsid()  # a signal to the agent's process group must leave one of the two to clean up
-        process_tree.adopt_orphans()
-        process_tree.set_killed_with_parent(True)
+        processes.adopt_orphans()
+        processes.set_killed_with_parent(True)
         starter.preload(entry, command)
-        process_tree.set_killed_with_parent(False)
+        processes.set_killed_with_parent(False)
         starter.run()
     except (OSError, EOFError):
         pass
@@ -170,17 +170,13 @@ class RankStarter:
             self._groups.append(pid)
 
     def signal_ranks(self, name: str) -> None:
-        """Send a signal to each rank; SIGINT also to its children, as a terminal would."""
-        for pid in self._ranks:
-            with contextlib.suppress(OSError):
-                (os.killpg if name == "SIGINT" else os.kill)(pid, signal.Signals[name])
+        """Send a signal to each rank; SIGINT and SIGKILL also to its children."""
+        processes.signal_workers(self._ranks, name)
 
     def kill_ranks(self) -> None:
         """Kill the ranks and all that they have started, without reporting their exits."""
-        for group in self._ranks if sys.platform == "linux" else self._groups:
-            with contextlib.suppress(OSError):
-                os.killpg(group, signal.SIGKILL)
-        process_tree.kill_descendants()
+        processes.signal_workers(self._ranks if sys.platform == "linux" else self._groups, "SIGKILL")
+        processes.kill_descendants()
         for process in self._ranks.values():
             for pipe in process.pipes:
                 os.close(pipe)
@@ -226,7 +222,7 @@ class RankStarter:
         status = 1
         try:
             os.setpgid(0, 0)
-            process_tree.set_killed_with_parent(True)
+            processes.set_killed_with_parent(True)
             for descriptor in inherited:
                 os.close(descriptor)
             for stream in (1, 2):

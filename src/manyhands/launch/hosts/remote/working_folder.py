@@ -16,8 +16,9 @@ from manyhands.launch.hosts.files import names
 from manyhands.launch.hosts.files.contents import ChecksumCache, ContentFolder
 from manyhands.launch.hosts.files.tree import FileTree
 from manyhands.launch.hosts.files.versions import ABSENT, FOLDER, NO_FILE, FileVersion, Listing, parse_listing
-from manyhands.launch.hosts.remote import folder_records, process_tree
+from manyhands.launch.hosts.remote import folder_records
 from manyhands.launch.hosts.remote.folder_records import FolderSettings
+from manyhands.launch.supervision import processes
 
 #: Looking for changes in the background takes at most this part of the time.
 BACKGROUND_LOAD = 0.05
@@ -224,7 +225,7 @@ class WorkingFolder:
         """Count all changes so far for the present period, and begin ``period``, unless that has been done."""
         if period > self.tree.period:
             if self.tree.period:
-                self.tree.doubtful.update(map(self._get_name, process_tree.list_writable_paths()))  # mapped ones
+                self.tree.doubtful.update(map(self._get_name, processes.list_writable_paths()))  # mapped ones
                 self.scan(with_checkpoints=False)
             self.tree.period = period
 
@@ -246,7 +247,7 @@ class WorkingFolder:
         """Return the logs and the small finished files in the run's folder."""
         if time.monotonic() >= self._look_at:
             began = time.thread_time()
-            self.scan(with_checkpoints=False, max_size_B=max_size_B, find_unfinished=process_tree.find_unfinished_files)
+            self.scan(with_checkpoints=False, max_size_B=max_size_B, find_unfinished=processes.find_unfinished_files)
             self._look_at = time.monotonic() + (time.thread_time() - began) / BACKGROUND_LOAD
         return {
             name: version

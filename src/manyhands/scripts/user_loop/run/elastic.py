@@ -28,7 +28,7 @@ from torch.distributed.elastic.multiprocessing import errors as torch_errors
 from torch.distributed.elastic.multiprocessing.api import SignalException
 
 from manyhands._internal import cuda_requests
-from manyhands._internal.host import cpus, system
+from manyhands._internal.host import cpus
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
@@ -37,7 +37,9 @@ from manyhands.engine.autostart.record import StartRecord
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.launch.hash_seed import add_hash_seed
-from manyhands.launch.signals import handle_signals
+from manyhands.launch.supervision.failures import FailureReport, check_silent_exits, raise_cause
+from manyhands.launch.supervision.processes import signal_workers
+from manyhands.launch.supervision.signals import handle_signals, relay_signals
 from manyhands.scripts.user_loop.run import rank_notes, signals
 
 _torchrun: Any = torch_run  # it has no type hints
@@ -98,32 +100,30 @@ class ElasticRun:
             torch_errors.record(_torchrun.run)(args) if self._is_verbatim else self._run_quietly(Path(folder))
 
     def _run_quietly(self, folder: Path) -> None:
-        def interrupt(*_: object) -> None:
-            raise KeyboardInterrupt
-
         heard = [
             name for name in signals.ENDING_SIGNALS if signal.getsignal(signal.Signals[name]) is not signal.SIG_IGN
         ]
         self._args.signals_to_handle = ",".join(heard)  # nohup ignores one
         with (
-            handle_signals(dict.fromkeys(heard, interrupt)),  # torch replaces the handlers, and does not put them back
-            signals.relay_signals(lambda: rank_notes.list_pids(folder)),
+            # torch replaces the handlers, and does not put them back.
+            handle_signals(dict.fromkeys(heard, signal.default_int_handler)),
+            relay_signals(lambda: rank_notes.list_pids(folder)),
             intercept_torch(subprocess.Popen, "__init__", _start_in_group),
         ):
             logging.disable(logging.ERROR)
             try:
                 _torchrun.run(self._args)
             except (SignalException, torch_errors.ChildFailedError) as e:
-                for pid in rank_notes.list_pids(folder):
-                    system.signal_group(pid, "SIGKILL")
+                signal_workers(rank_notes.list_pids(folder), "SIGKILL")
+                failures = [FailureReport(**fields) for fields in rank_notes.read_failures(folder)]
                 if isinstance(e, SignalException):
-                    for failure in rank_notes.read_failures(folder):  # such as that of a handler which should save
-                        sys.stderr.write(f"[worker {failure['rank']}] {failure['traceback']}")
+                    for failure in failures:  # such as that of a handler which should save
+                        sys.stderr.write(f"[worker {failure.rank}] {failure.traceback}")
                     raise KeyboardInterrupt from None
                 end_s = min(x.timestamp for x in e.failures.values()) + _CAUSE_WINDOW_S
-                rank_notes.raise_cause(
-                    folder, {rank: x.exitcode for rank, x in e.failures.items() if x.timestamp <= end_s}
-                )
+                exit_codes = {rank: x.exitcode for rank, x in e.failures.items() if x.timestamp <= end_s}
+                check_silent_exits(failures, exit_codes)
+                raise_cause(failures)
             finally:
                 logging.disable(logging.NOTSET)
 

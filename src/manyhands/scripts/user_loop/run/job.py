@@ -21,15 +21,15 @@ from manyhands.engine.autostart.record import read_field
 from manyhands.engine.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.engine.tape import support
 from manyhands.errors import BadInput, EscapingFormatter, PeerLost
-from manyhands.launch.failure_reports import format_user_traceback
 from manyhands.launch.script_worker import ScriptSkipped
+from manyhands.launch.supervision.failures import FailureReport, format_user_traceback
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.parallel.strategies.parameter_server.server import run_servers
 from manyhands.scripts.user_loop import join
 from manyhands.scripts.user_loop.ddp.options import MOVE_ADVICE, format_library_advice
 from manyhands.scripts.user_loop.run import signals
 from manyhands.scripts.user_loop.run.exit_status import check_exit, describe_exit, flush_files
-from manyhands.scripts.user_loop.run.progress import ErrorLine, WorkerClosed, WorkerStage
+from manyhands.scripts.user_loop.run.progress import ErrorLine, WorkerStage
 from manyhands.scripts.user_loop.run.standard_error import filter_stderr
 from manyhands.scripts.user_loop.run.standard_input import close_standard_input
 from manyhands.scripts.user_loop.step.torch_hooks import BackwardFn, intercept_backward
@@ -58,7 +58,9 @@ def work(member: WorkerContext, options: dict[str, Any], workers: int, all_outpu
             def on_failure(error: BaseException) -> None:
                 comm.step = group.step
                 if not isinstance(error, PeerLost):
-                    member.report(WorkerClosed(comm.step, describe_exit(error), format_user_traceback(error)))
+                    reason = describe_exit(error)
+                    traceback = format_user_traceback(error)
+                    member.report(FailureReport(rank=comm.rank, step=comm.step, reason=reason, traceback=traceback))
 
             def on_join() -> None:
                 until_joined.close()

@@ -11,7 +11,7 @@ from typing import Any, cast
 from manyhands._internal.host.process_memory import Allocator
 from manyhands.errors import WorkerFailed
 from manyhands.launch.groups.scripts import ScriptStart
-from manyhands.launch.held_lines import StderrDeduplicator
+from manyhands.launch.supervision.output import StderrDeduplicator
 from manyhands.launch.worker_group import start_script_group
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
 from manyhands.scripts.user_loop.progress import check_loop_folder

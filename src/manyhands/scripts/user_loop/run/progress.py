@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from manyhands.errors import OutOfStep, WorkerFailed
+from manyhands.launch.supervision.failures import FailureReport
 from manyhands.launch.transfer.messages import message_type
 
 
@@ -15,16 +16,6 @@ class WorkerStage:
     """How far a script has come. It ``exits`` by ``sys.exit(0)``, and is ``stranded`` if it has lost another worker."""
 
     name: Literal["begins", "joins", "exits", "ends", "stranded"]
-
-
-@message_type
-@dataclass(frozen=True)
-class WorkerClosed:
-    """An error has closed the worker. The script may yet catch it."""
-
-    step: int | None
-    reason: str
-    traceback: str
 
 
 @message_type
@@ -49,7 +40,7 @@ class ScriptProgress:
         self.has_exited = False
         self._ended: set[int] = set()
 
-    def note(self, rank: int, report: WorkerStage | WorkerClosed) -> None:
+    def note(self, rank: int, report: WorkerStage | FailureReport) -> None:
         """Record a worker's progress report; raise if a worker waits in `join` for one whose script has ended."""
         match report:
             case WorkerStage("begins" | "joins"):
@@ -60,7 +51,7 @@ class ScriptProgress:
                 self.has_exited = True
             case WorkerStage("stranded"):
                 self.stranded.add(rank)
-            case WorkerClosed(step, reason, traceback):
+            case FailureReport(step=step, reason=reason, traceback=traceback):
                 self.first_failure = self.first_failure or WorkerFailed(rank, step, reason, traceback)
         for left in self._ended:
             if waiting := [other for other, joins in self.joins.items() if joins > self.joins[left]]:

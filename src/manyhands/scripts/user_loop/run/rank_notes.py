@@ -9,19 +9,17 @@ import contextlib
 import io
 import json
 import os
-import signal
 import sys
 import threading
 import zlib
-from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Any, NoReturn
+from typing import Any
 
 from manyhands._internal.host.system import leave_terminal
 from manyhands.engine.autostart.script_end import has_ended_script
 from manyhands.errors import BadInput
-from manyhands.launch.hosts.remote.process_tree import set_killed_with_parent
+from manyhands.launch.supervision.processes import set_killed_with_parent
 
 
 def attach(folder: str) -> None:
@@ -45,7 +43,7 @@ def attach(folder: str) -> None:
 def note_failure(folder: str, rank: int, error: BaseException) -> bool:
     """Leave an error for the launcher; return whether that is possible."""
     with contextlib.suppress(OSError, ImportError, RuntimeError):
-        from manyhands.launch.failure_reports import describe_failure
+        from manyhands.launch.supervision.failures import describe_failure
 
         with Path(folder, "failures").open("ab", 0) as file:  # in the order in which they happen
             file.write(json.dumps(vars(describe_failure(rank, None, error)), default=str).encode() + b"\n")
@@ -79,16 +77,3 @@ def read_failures(folder: Path) -> list[dict[str, Any]]:
         for line in (folder / "failures").read_bytes().splitlines():
             failures.append(json.loads(line))
     return failures
-
-
-def raise_cause(folder: Path, exit_codes: Mapping[int, int]) -> NoReturn:
-    """Raise the error of the rank that has failed first. One that has died without an error precedes its peers."""
-    from manyhands.launch import failure_reports
-
-    failures = [failure_reports.FailureReport(**fields) for fields in read_failures(folder)]
-    silent = {rank: code for rank, code in exit_codes.items() if all(rank != failure.rank for failure in failures)}
-    rank = min(silent, key=lambda rank: silent[rank] == -signal.SIGTERM, default=None)  # how the launcher ends the rest
-    is_consequence = all(x.peer_lost or x.reason.startswith(("RuntimeError", "Dist")) for x in failures)
-    if rank is None or (failures and (silent[rank] == -signal.SIGTERM or not is_consequence)):
-        failure_reports.raise_cause(failures)
-    raise failure_reports.make_exit_error(rank, silent[rank]) from None

@@ -7,11 +7,10 @@ launcher can end the processes that a failed script has started. On Windows the 
 from __future__ import annotations
 
 import contextlib
-import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
@@ -19,7 +18,8 @@ from greenlet import getcurrent
 
 from manyhands._internal.host import system
 from manyhands.launch.groups.base import WorkerGroup
-from manyhands.launch.signals import SCRIPT_GRACE_S, STOP_SIGNALS, StopRequest, handle_signals
+from manyhands.launch.supervision.processes import signal_workers
+from manyhands.launch.supervision.signals import SCRIPT_GRACE_S, STOP_SIGNALS, StopRequest, relay_signals
 
 #: The signals that end a script under torchrun, and so here.
 ENDING_SIGNALS = *STOP_SIGNALS, "SIGQUIT"
@@ -47,7 +47,7 @@ def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool
     def begin(number: int) -> bool:
         if is_running := started():
             group.end_within(SCRIPT_GRACE_S)
-            pass_on(pids, number)
+            signal_workers(pids, signal.Signals(number).name)
         return is_running
 
     stop = StopRequest(begin)
@@ -55,38 +55,11 @@ def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool
         try:
             yield
         except BaseException:
-            _send(pids, "SIGKILL")
+            signal_workers(pids, "SIGKILL")
             if not stop.is_made():
                 raise
     if stop.is_made():
         raise KeyboardInterrupt
-
-
-def relay_signals(list_pids: Callable[[], Sequence[int]]) -> contextlib.ExitStack:
-    """Pass Ctrl-Z and the user's own signals on to the workers, until the result is closed."""
-    users = dict.fromkeys(("SIGUSR1", "SIGUSR2"), lambda number, _: pass_on(list_pids(), number))
-    return handle_signals({**users, "SIGTSTP": lambda *_: suspend(list_pids())})
-
-
-def pass_on(pids: Sequence[int], number: int) -> None:
-    """Send the workers a signal that the launcher has got."""
-    _send(pids, signal.Signals(number).name)
-
-
-def suspend(pids: Sequence[int]) -> None:
-    """Stop the workers and this process, as Ctrl-Z does, and let them continue together."""
-    _send(pids, "SIGSTOP")  # a script may handle SIGTSTP, and the kernel drops it for a group in another session
-    os.kill(os.getpid(), signal.SIGSTOP)
-    _send(pids, "SIGCONT")
-
-
-def _send(pids: Sequence[int], name: str) -> None:
-    for pid in pids:
-        if name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"):  # the script may need its loader's processes to save
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.Signals[name])
-        else:
-            system.signal_group(pid, name)
 
 
 def install_worker_handlers() -> None:

@@ -1,6 +1,7 @@
-"""Inspect and end all descendants of this process, also those that have left its session or lost their parent.
+"""Signal, inspect and end the descendants of this process.
 
-That takes Linux. Elsewhere the rank starter ends only the process groups of its ranks.
+Finding those that have left its session or lost their parent takes Linux. Elsewhere a host's rank starter ends only
+the process groups of its ranks.
 """
 
 from __future__ import annotations
@@ -11,11 +12,20 @@ import os
 import re
 import signal
 import stat
+import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+from manyhands._internal.host import system
+
+if TYPE_CHECKING:
+    from multiprocessing.process import BaseProcess
+
+    ChildProcess = subprocess.Popen[bytes] | BaseProcess
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -23,6 +33,44 @@ _SQLITE_HEADER = b"SQLite format 3\0"
 _SHARED_MAPPING = re.compile(rb" rw-s [^/\n]*(/.*)")
 #: How long killed processes get to vanish. One that waits for a disk may take longer, and then ends by itself.
 KILL_TIMEOUT_S = 2.5
+
+
+def signal_processes(pids: Iterable[int], name: str) -> None:
+    """Send a signal to those of some processes that still exist."""
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            os.kill(pid, signal.Signals[name])
+
+
+def signal_workers(pids: Iterable[int], name: str) -> None:
+    """Signal workers that each lead a process group. Their children get Ctrl-C too, as they would from a terminal."""
+    if name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"):  # a script may need its loader's processes to save
+        signal_processes(pids, name)
+    else:
+        for pid in pids:
+            system.signal_group(pid, name)
+
+
+def get_exit_code(process: ChildProcess) -> int | None:
+    """Return the exit code of a child; None while it runs."""
+    return process.poll() if isinstance(process, subprocess.Popen) else process.exitcode
+
+
+def wait_for_exit(process: ChildProcess, timeout_s: float | None = None) -> int | None:
+    """Wait up to ``timeout_s`` for a child to end, and return `get_exit_code`."""
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(timeout_s) if isinstance(process, subprocess.Popen) else process.join(timeout_s)
+    return get_exit_code(process)
+
+
+def end_processes(children: Sequence[ChildProcess], grace_s: float) -> None:
+    """Wait up to ``grace_s`` for some children to exit, then kill those that remain."""
+    deadline = time.monotonic() + grace_s
+    for process in children:
+        if wait_for_exit(process, max(0.0, deadline - time.monotonic())) is None:
+            process.kill()
+    for process in children:
+        wait_for_exit(process)
 
 
 def adopt_orphans() -> None:
@@ -44,9 +92,7 @@ def kill_descendants() -> None:
     """Kill and reap all descendants, including those that they start meanwhile."""
     deadline = time.monotonic() + KILL_TIMEOUT_S
     while (pids := _list_descendants()) and time.monotonic() < deadline:
-        for pid in pids:
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
+        signal_processes(pids, "SIGKILL")
         time.sleep(0.01)
         with contextlib.suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
@@ -101,6 +147,7 @@ def find_open_files(paths: Collection[str], if_unknown_s: float = 2.0) -> list[s
 
 
 def _list_descendants() -> list[int]:
+    """Unlike psutil's ``children``, skip the processes that ``hidepid`` makes unreadable instead of raising."""
     children = defaultdict(list)
     for name in filter(str.isdecimal, os.listdir("/proc") if sys.platform == "linux" else ()):
         with contextlib.suppress(OSError, IndexError):

@@ -6,14 +6,15 @@ others then fail as well, or wait in vain. The user sees the first cause, once.
 
 from __future__ import annotations
 
+import signal
 import traceback
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
 from manyhands import errors
-from manyhands._internal.host.exit_codes import describe_exit_code as describe_exit_code
+from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands.engine.autostart.script_end import count_enclosing_frames
 from manyhands.errors import ManyhandsError, PeerLost, WorkerFailed
 from manyhands.launch.transfer.messages import message_type
@@ -73,7 +74,7 @@ def make_exit_error(rank: int, code: int) -> WorkerFailed:
 
 def format_user_traceback(error: BaseException) -> str:
     """Format the traceback of ``error``, omitting the manyhands and importlib frames that only forward a call."""
-    passing_files = {str(Path(__file__).parents[1] / name) for name in _FORWARDING_FILES}
+    passing_files = {str(Path(__file__).parents[2] / name) for name in _FORWARDING_FILES}
     passing_files |= {"<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>"}
     frames = traceback.TracebackException.from_exception(error)
     del frames.stack[: count_enclosing_frames(error)]
@@ -94,6 +95,15 @@ def raise_cause(failures: Sequence[FailureReport]) -> NoReturn:
         error.__dict__.update(cause.details)
         raise error
     raise WorkerFailed(cause.rank, step, cause.reason, cause.traceback)
+
+
+def check_silent_exits(failures: Sequence[FailureReport], exit_codes: Mapping[int, int]) -> None:
+    """Raise the error of a rank that has died without a report, if the ``failures`` may be the consequences."""
+    silent = {rank: code for rank, code in exit_codes.items() if all(rank != failure.rank for failure in failures)}
+    rank = min(silent, key=lambda rank: silent[rank] == -signal.SIGTERM, default=None)  # how the launcher ends the rest
+    is_consequence = all(x.peer_lost or x.reason.startswith(("RuntimeError", "Dist")) for x in failures)
+    if rank is not None and is_consequence and (silent[rank] != -signal.SIGTERM or not failures):
+        raise make_exit_error(rank, silent[rank]) from None
 
 
 def get_error_class_name(error: BaseException) -> str | None:

@@ -6,11 +6,14 @@ The first signal asks them to stop, and they get a grace period to save their wo
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
+
+from manyhands.launch.supervision.processes import signal_workers
 
 #: How long a script may take to end after a signal, as under torchrun, and `train` to save and copy a checkpoint.
 SCRIPT_GRACE_S, COMMAND_GRACE_S = 30.0, 600.0
@@ -28,6 +31,19 @@ def handle_signals(handlers: Mapping[str, Callable[[int, Any], None]]) -> contex
         if (number := getattr(signal, name, None)) and signal.getsignal(number) is not signal.SIG_IGN:
             restoring.callback(signal.signal, number, signal.signal(number, handler))
     return restoring
+
+
+def relay_signals(list_pids: Callable[[], list[int]]) -> contextlib.ExitStack:
+    """Pass Ctrl-Z and the user's own signals on to the workers, until the result is closed."""
+    users = dict.fromkeys(("SIGUSR1", "SIGUSR2"), lambda n, _: signal_workers(list_pids(), signal.Signals(n).name))
+    return handle_signals({**users, "SIGTSTP": lambda *_: _suspend(list_pids())})
+
+
+def _suspend(pids: list[int]) -> None:
+    """Stop the workers and this process, as Ctrl-Z does, and let them continue together."""
+    signal_workers(pids, "SIGSTOP")  # a script may handle SIGTSTP; the kernel drops it for a group in another session
+    os.kill(os.getpid(), signal.SIGSTOP)
+    signal_workers(pids, "SIGCONT")
 
 
 class StopRequest:

@@ -1,0 +1,9 @@
+"""What every supervisor of processes does, whether they are workers, scripts, the ranks on hosts or trials.
+
+signals     what a request to stop means, and the grace periods
+processes   signal them, wait for them, and kill those that remain
+failures    describe a failure, and find the cause among several. Only this module imports torch
+output      relay and label the lines of the ranks
+
+With torchrun's flags, torch's launcher does all of that instead.
+"""
