@@ -6,7 +6,8 @@ import json
 import os
 import select
 import threading
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
@@ -98,6 +99,16 @@ def answer_request(function: Callable[..., Any], request: HostMessage) -> HostMe
     except Exception as e:
         answer = {"problem": str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}"}
     return {"kind": "answer", "number": request["number"], **answer}
+
+
+def keep_in_flight(requests: Iterable[T]) -> Iterator[T]:
+    """Yield each of the lazily made ``requests`` once the next `MAX_CHUNKS_IN_FLIGHT` are on their way."""
+    started: deque[T] = deque()
+    for request in requests:
+        started.append(request)
+        if len(started) > MAX_CHUNKS_IN_FLIGHT:
+            yield started.popleft()
+    yield from started
 
 
 def run_in_background(function: Callable[[], T]) -> Future[T]:

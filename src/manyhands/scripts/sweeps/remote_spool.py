@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import os
 import tempfile
-from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -14,7 +12,7 @@ from typing import Any
 
 from manyhands._internal.cache import hash_key
 from manyhands._internal.host_paths import get_host_path
-from manyhands.launch.hosts.channel import CHUNK_B, MAX_CHUNKS_IN_FLIGHT, HostMessage
+from manyhands.launch.hosts.channel import CHUNK_B, HostMessage, keep_in_flight
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.launch.hosts.job import HostJob
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
@@ -127,17 +125,15 @@ class RemoteSpool:
 
     def _copy(self, attempt: str, target: Path) -> None:
         listing = self._call("list_files", attempt=attempt)
-        requests = (
+        answers = keep_in_flight(
             self._request("read_chunk", path=f"{attempt}/{name}", offset=offset)
             for name, (size_B, _) in listing["files"].items()
             for offset in range(0, size_B, CHUNK_B)
         )
-        answers = deque(itertools.islice(requests, MAX_CHUNKS_IN_FLIGHT))
         for name, (size_B, mode) in listing["files"].items():
             with open(self._place(target, name), "xb") as file:
                 for _ in range(0, size_B, CHUNK_B):
-                    file.write(self.host.wait(answers.popleft())["data"])
-                    answers += itertools.islice(requests, 1)
+                    file.write(self.host.wait(next(answers))["data"])
                 if file.tell() != size_B:
                     raise HostProblem(self.host.name, f"{self._path}/{attempt}/{name} changed while it was fetched.")
                 file.flush()

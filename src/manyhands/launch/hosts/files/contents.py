@@ -8,11 +8,10 @@ import itertools
 import os
 import stat
 import time
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from manyhands.launch.hosts.channel import CHUNK_B, MAX_CHUNKS_IN_FLIGHT
+from manyhands.launch.hosts.channel import CHUNK_B, keep_in_flight
 from manyhands.launch.hosts.files.names import is_log
 from manyhands.launch.hosts.files.versions import NO_FILE, FileVersion, Listing
 
@@ -140,7 +139,7 @@ class ContentFolder:
     def _fetch_rests(self, wanted: Listing, start_read: StartRead, earlier: Listing) -> None:
         names = {version.content: name for name, version in wanted.items() if self.lacks(version)}.values()
         offsets = {name: range(earlier.get(name, NO_FILE).size_B, wanted[name].size_B, CHUNK_B) for name in names}
-        chunks = _await_in_order(
+        reads = keep_in_flight(
             start_read(name=name, content=wanted[name].content, offset=at, size_B=min(CHUNK_B, parts.stop - at))
             for name, parts in offsets.items()
             for at in parts
@@ -150,7 +149,8 @@ class ContentFolder:
             if parts.start:
                 path = name if self.lacks(earlier[name]) else self.path / earlier[name].content
                 beginning = iter_chunks(path, parts.start)
-            self.add(wanted[name].content, itertools.chain(beginning, itertools.islice(chunks, len(parts))))
+            rest = (read() for read in itertools.islice(reads, len(parts)))
+            self.add(wanted[name].content, itertools.chain(beginning, rest))
 
     def clear(self, keep: Collection[str] = ()) -> None:
         """Remove all contents but those in ``keep``."""
@@ -159,14 +159,3 @@ class ContentFolder:
                 if path.name not in keep:
                     path.unlink()
             self.path.rmdir()
-
-
-def _await_in_order(reads: Iterable[Callable[[], bytes]]) -> Iterator[bytes]:
-    """Yield the result of each read, while the next ones are on their way."""
-    started: deque[Callable[[], bytes]] = deque()
-    for read in reads:
-        started.append(read)
-        if len(started) > MAX_CHUNKS_IN_FLIGHT:
-            yield started.popleft()()
-    while started:
-        yield started.popleft()()

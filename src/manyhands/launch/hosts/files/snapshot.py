@@ -6,13 +6,12 @@ import hashlib
 import logging
 import os
 import stat
-from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 
 from manyhands.errors import BadInput
-from manyhands.launch.hosts.channel import CHUNK_B, MAX_CHUNKS_IN_FLIGHT, HostMessage
+from manyhands.launch.hosts.channel import CHUNK_B, HostMessage, keep_in_flight
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.launch.hosts.files.contents import SMALL_FILE_B, ChecksumCache, iter_chunks, read_small
 from manyhands.launch.hosts.files.versions import FOLDER, FileVersion, Listing
@@ -75,34 +74,32 @@ class FileSnapshot:
         small = [
             x for x, at in wanted.items() if at.content in lacking and at.size_B <= SMALL_FILE_B and x not in present
         ]
-        placed = self._send_packed(host, small) if len(small) >= MIN_PACKED_FILES else set()
+        placed: set[str] = set()
+        if len(small) >= MIN_PACKED_FILES:
+            for answer in keep_in_flight(self._send_packed(host, small)):
+                placed.update(host.wait(answer)["value"])
         sent = {at.content: name for name, at in wanted.items() if at.content in lacking and name not in placed}
-        answers: deque[Future[HostMessage]] = deque()
-        for content, name in sent.items():
-            offset = 0
-            for data in self._read(name, host):
-                is_last = offset + len(data) == wanted[name].size_B
-                answers.append(host.request("add_chunk", content=content, offset=offset, is_last=is_last, data=data))
-                offset += len(data)
-                if len(answers) > MAX_CHUNKS_IN_FLIGHT:
-                    host.wait(answers.popleft())
-        for answer in answers:
+        for answer in keep_in_flight(self._send_chunks(host, sent)):
             host.wait(answer)
         return placed
 
-    def _send_packed(self, host: HostConnection, small: Sequence[str]) -> set[str]:
-        answers: deque[Future[HostMessage]] = deque()
-        placed, pack, size_B = set(), [], 0
+    def _send_chunks(self, host: HostConnection, sent: Mapping[str, str]) -> Iterator[Future[HostMessage]]:
+        for content, name in sent.items():
+            offset = 0
+            for data in self._read(name, host):
+                is_last = offset + len(data) == self.versions[name].size_B
+                yield host.request("add_chunk", content=content, offset=offset, is_last=is_last, data=data)
+                offset += len(data)
+
+    def _send_packed(self, host: HostConnection, small: Sequence[str]) -> Iterator[Future[HostMessage]]:
+        pack, size_B = [], 0
         for count, name in enumerate(small, 1):
             pack.append(name)
             size_B += self.versions[name].size_B + len(name) + _ENTRY_B
             if size_B >= CHUNK_B or count == len(small):
                 data = b"".join([part for x in pack for part in self._read(x, host)])
-                answers.append(host.request("add_files", new={x: self.versions[x][:4] for x in pack}, data=data))
+                yield host.request("add_files", new={x: self.versions[x][:4] for x in pack}, data=data)
                 pack, size_B = [], 0
-            while len(answers) > MAX_CHUNKS_IN_FLIGHT * (count < len(small)):
-                placed.update(host.wait(answers.popleft())["value"])
-        return placed
 
     def _read(self, name: str, host: HostConnection) -> Iterator[bytes]:
         """Yield the parts of a file, the last only if all are as in the snapshot."""
