@@ -17,7 +17,6 @@ import socket
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any
 
 from manyhands.launch.hosts.channel import run_in_background
@@ -26,7 +25,6 @@ from manyhands.launch.hosts.channel import run_in_background
 PROBE_TIMEOUT_S = 3.5
 #: A listener that the supervisor has not closed ends by itself.
 LISTEN_TIMEOUT_S = 20.0
-_SIOCGIFADDR = 0x8915
 #: Interfaces that seldom lead to other machines are tried last.
 _VIRTUAL_PREFIXES = ("docker", "br-", "veth", "virbr", "cni", "flannel", "podman")
 
@@ -55,14 +53,13 @@ def _iter_interface_addresses() -> Iterator[tuple[str, str]]:
         with contextlib.suppress(OSError):
             yield from ((str(entry[4][0]), "") for entry in socket.getaddrinfo(socket.gethostname(), None))
         return
-    import fcntl
+    import psutil
 
-    for _, name in socket.if_nameindex():
-        with contextlib.suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
-            yield socket.inet_ntoa(fcntl.ioctl(probe, _SIOCGIFADDR, os.fsencode(name).ljust(40, b"\0"))[20:24]), name
-    with contextlib.suppress(OSError):
-        for digits, *_, name in map(str.split, Path("/proc/net/if_inet6").read_text().splitlines()):
-            yield str(ipaddress.IPv6Address(int(digits, 16))), name
+    interfaces = psutil.net_if_addrs()
+    for _, name in socket.if_nameindex():  # only the primary address, which gloo takes
+        yield from [(x.address, name) for x in interfaces.get(name, ()) if x.family == socket.AF_INET][:1]
+    for name, entries in interfaces.items():
+        yield from ((x.address.partition("%")[0], name) for x in entries if x.family == socket.AF_INET6)
 
 
 def list_addresses(hint: str | None, any_network: bool, with_ipv4: bool = False) -> list[tuple[str, str]]:
