@@ -286,6 +286,18 @@ def lock_file(fd: int, *, shared: bool = False) -> None:
         fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
 
 
+def open_locked(path: Path) -> int | None:
+    """Create or open a file and lock it, if its file system can. Return the descriptor; None if another holds it."""
+    fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        lock_file(fd)
+    except OSError as e:
+        if e.errno in HELD_ERRORS:
+            os.close(fd)
+            return None
+    return fd
+
+
 def retry_while_open(rename: Callable[[Path], object], target: Path) -> None:
     """Call a path's ``rename`` or ``replace``. Windows rejects that while either is open, so there it is repeated."""
     deadline = time.monotonic() + RENAME_TIMEOUT_S

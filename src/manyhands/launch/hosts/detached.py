@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from manyhands._internal import files
-from manyhands._internal.host.system import HELD_ERRORS, lock_file
+from manyhands._internal.host.system import open_locked
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.channel import PROTOCOL
 from manyhands.launch.hosts.events import HostEvent, RankNotice
@@ -46,15 +46,10 @@ class DetachedRun:
 
     def try_lock(self) -> bool:
         """Become the one command that follows the run, if no other is."""
-        descriptor = os.open(self.out / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
-        try:
-            lock_file(descriptor)
-        except OSError as e:
-            if e.errno in HELD_ERRORS:  # otherwise the file system has no locks
-                os.close(descriptor)
-                return False
+        if (descriptor := open_locked(self.out / _LOCK)) is None:
+            return False
         self._lock = descriptor
-        self.withdraw_stop()
+        (self.out / _STOP).unlink(missing_ok=True)  # a request to the command before
         return True
 
     def close(self) -> None:
@@ -66,10 +61,6 @@ class DetachedRun:
     def request_stop(self) -> None:
         """Ask the command that follows the run to stop it."""
         (self.out / _STOP).touch()
-
-    def withdraw_stop(self) -> None:
-        """Undo `request_stop`."""
-        (self.out / _STOP).unlink(missing_ok=True)
 
     def wants_stop(self) -> bool:
         """Return whether this command, or another, is to end the ranks as Ctrl-C would."""

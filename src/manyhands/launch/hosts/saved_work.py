@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from manyhands.launch.hosts.events import RankNotice
-from manyhands.launch.hosts.supervisor import HostJob
+from manyhands.launch.hosts.job import HostJob
 
 
 class SavedStep(NamedTuple):

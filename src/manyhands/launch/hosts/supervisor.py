@@ -25,7 +25,7 @@ from manyhands.launch.hosts.connection import HostConnection, HostProblem, ask_a
 from manyhands.launch.hosts.detached import DetachedRun, describe_job
 from manyhands.launch.hosts.events import HostEvent, RankOutput
 from manyhands.launch.hosts.files.command import CommandFiles
-from manyhands.launch.hosts.job import HostJob as HostJob
+from manyhands.launch.hosts.job import HostJob
 from manyhands.launch.hosts.outage import OutageWatch
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.spec import HostSpec

@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 
 from manyhands._internal.host import placement, system
 from manyhands._internal.host.exit_codes import describe_exit_code
+from manyhands._internal.host.identity import get_host_name
 from manyhands.engine.autostart import launcher
 from manyhands.engine.autostart.record import StartRecord
 from manyhands.engine.autostart.workspace import audit
@@ -109,9 +110,8 @@ class TrialKeeper:
             finally:
                 system.signal_group(script.pid, "SIGKILL")
                 script.wait()
-                with contextlib.suppress(
-                    ChildProcessError
-                ):  # it adopts orphans, so then there is nothing to search for
+                # It adopts orphans, so without a child there is nothing to search for.
+                with contextlib.suppress(ChildProcessError):
                     os.waitpid(-1, os.WNOHANG)
                     processes.kill_descendants()
         seconds = time.monotonic() - began
@@ -132,7 +132,7 @@ class TrialKeeper:
             seconds=round(seconds, 3),
             peak_memory_B=system.read_peak_memory_B(of_children=True),
             threads=sweep.threads,
-            host=os.environ.get("MANYHANDS_HOST") or socket.gethostname(),
+            host=get_host_name(),
             checksum=sweep.hash_trial(sweep.grid[number]),
             notes=notes,
             is_remote=sweep.is_remote,

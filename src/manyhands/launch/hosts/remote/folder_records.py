@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from manyhands._internal import files
-from manyhands._internal.host.system import HELD_ERRORS, lock_file
+from manyhands._internal.host.system import open_locked
 from manyhands.launch.hosts.files.names import iter_alternatives
 
 RECORDS_FOLDER = ".manyhands-files"
@@ -49,13 +49,8 @@ def claim_records(settings: FolderSettings, earlier: str | None) -> tuple[Path, 
         if not earlier and _is_reserved_for_other(path, settings.out):
             continue
         path.mkdir(0o700, parents=True, exist_ok=True)
-        descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
-        try:
-            lock_file(descriptor)
-        except OSError as e:
-            if e.errno in HELD_ERRORS:  # otherwise the file system has no locks
-                os.close(descriptor)
-                continue
+        if (descriptor := open_locked(path / "lock")) is None:
+            continue
         if not earlier:
             reserve_records(path, None)
         if settings.kind == "default":

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
+from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED
 from manyhands.engine.autostart.script_end import ExitWatcher
 from manyhands.errors import BadInput, WorkerFailed
 
@@ -54,7 +55,7 @@ def get_exit_status(error: BaseException) -> int:
     """Return the exit status of a script that ends with ``error``."""
     if isinstance(error, SystemExit):
         return error.code if isinstance(error.code, int) else 1
-    return 130 if isinstance(error, KeyboardInterrupt) else getattr(error, "exit_code", 1)
+    return EXIT_INTERRUPTED if isinstance(error, KeyboardInterrupt) else getattr(error, "exit_code", 1)
 
 
 def describe_exit(error: BaseException) -> str:
