@@ -42,7 +42,7 @@ class Machine(NamedTuple):
         return threads if best == len(speeds) else best
 
     def count_tasks(self, threads: int) -> int:
-        """Return into how many tasks a kernel is divided on so many threads, of which one NUMA node's take part.
+        """Return the number of tasks of a kernel with ``threads`` threads, of which one NUMA node's take part.
 
         Equal cores get one each, since smaller tasks repeat work. Among unequal ones, the fast take several.
         """

@@ -42,7 +42,7 @@ _PLAIN_SETTINGS = {_M_MMAP_THRESHOLD: 32 * 2**20, _M_MMAP_MAX: 2**16, _M_TRIM_TH
 _lasting = dict(_PLAIN_SETTINGS)
 _temporary: dict[object, _Settings] = {}
 
-#: `HeapWatch` looks after so many bytes. The margin also has room for the scratch memory of an operator.
+#: The bytes between two checks of `HeapWatch`, and its margin, which also has room for an operator's scratch memory.
 WATCH_INTERVAL_B, WATCH_MARGIN_B = 32 * 2**20, 128 * 2**20
 
 _PROC_SELF = Path("/proc/self")
@@ -127,7 +127,7 @@ def raise_mmap_threshold() -> None:
 
 
 def keep_free_heap(size_B: int) -> None:
-    """Let glibc keep so much free memory at the end of its heap, but at most 2 GB. A user's settings stay."""
+    """Let glibc keep ``size_B`` of free memory at the end of its heap, but at most 2 GB. A user's settings stay."""
     size_B = min(size_B, 2**31 - 1)
     is_users = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
     if not is_users and not _temporary and size_B > _lasting[_M_TRIM_THRESHOLD]:

@@ -139,7 +139,7 @@ class JoinSupervisor:
         decision.asked = dataclasses.replace(decision.asked, strategy=plan.strategy, workers=workers, mesh=None)
 
     def _check(self, workers: int) -> None:
-        """Raise `BadInput` unless the run works with this many workers."""
+        """Raise `BadInput` unless the run works with ``workers`` workers."""
         decision, train = self._decision, self._decision.splits.train
         plan = self._resize_plan(workers)
         _check_batches(decision, plan)

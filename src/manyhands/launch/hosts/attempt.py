@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 AttemptObserver = Callable[[HostEvent | None], signal.Signals | None]
 
 TICK_S = 0.5
-#: So many folders are named in which files stay on the hosts.
+#: The most folders that warnings name because their files stay on the hosts.
 MAX_STRAYS = 10
 
 

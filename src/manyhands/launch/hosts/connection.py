@@ -42,9 +42,9 @@ REQUEST_TIMEOUT_S = 300.0
 RETRY_INTERVAL_S = 1.0
 #: An sshd drops some logins while more than ten are under way (``MaxStartups``), and a jump host sees them all.
 _first_logins = threading.BoundedSemaphore(8)
-#: A login waits so long for its turn, so that hosts which never answer do not fail one after the other.
+#: The longest wait of a login for its turn, so that hosts which never answer do not fail one after the other.
 MAX_TURN_WAIT_S = 15.0
-#: Other users' logins count there too, so a dropped one is repeated so often.
+#: How often a dropped login is repeated. Other users' logins count there too.
 MAX_DROPPED_LOGINS = 3
 _DROPPED_LOGIN = re.compile(r"MaxStartups|exchange_identification: (read: Connection reset|Connection closed)")
 _STORED = "workers", "gpus", "address", "interface", "is_local", "is_in_place", "shares_out", "relocated"

@@ -110,7 +110,7 @@ class HostPool:
         return assigned
 
     def get_ranks(self, counts: Mapping[str, int]) -> dict[str, range]:
-        """Return the ranks of an attempt in which each host has so many."""
+        """Return the ranks of an attempt with ``counts`` ranks by host."""
         return {name: self._records[name].ranks[:count] for name, count in counts.items()}
 
     def prepare_connections(self, assigned: Mapping[str, range]) -> list[HostConnection]:

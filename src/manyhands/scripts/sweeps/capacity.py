@@ -16,7 +16,7 @@ from manyhands._internal.reports.formatting import format_bytes, format_count
 
 #: The models of a sweep are mostly small, and gain little from more.
 MAX_DEFAULT_THREADS = 8
-#: What a trial is taken to need until one has ended well, or has had so long to load its data and take a step.
+#: The memory that a trial is assumed to need until one has ended well or had `SETTLED_AFTER_S` to take a step.
 ASSUMED_B, SETTLED_AFTER_S = 2 * 10**9, 30.0
 #: Trials are started in this part of the free memory. One is stopped if less than the other part is left.
 USED_PART, MIN_FREE_PART = 0.85, 0.05
@@ -29,7 +29,7 @@ def count_cores(threads: int) -> int:
 
 
 def choose_threads(cores: Sequence[int], trials: int) -> int:
-    """Return the most threads with which machines of so many cores still run all trials at once.
+    """Return the most threads with which machines with these ``cores`` still run all trials at once.
 
     >>> choose_threads([16], 20), choose_threads([16], 5), choose_threads([6, 6], 3)
     (1, 3, 3)

@@ -35,7 +35,7 @@ from manyhands.scripts.sweeps.sweep import ScriptSweep
 
 log = logging.getLogger(__name__)
 
-#: A host is left out when its runner or its disk has failed so often without a result in between.
+#: The failures of a host's runner or disk, without a result in between, after which it is left out.
 MAX_FAILURES = 3
 #: The pause between two visits to a host that has enough trials waiting.
 VISIT_EVERY_S = 0.5

@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 INTERRUPT, KILL = b"i", b"k"
 #: Has the trial's name, for scripts and their trackers.
 TRIAL_VARIABLE = "MANYHANDS_TRIAL"
-#: The free space on the disk is looked at so often.
+#: The pause between two checks of the free space on the disk.
 CHECK_EVERY_S = 0.5
 _REPORT_FILE, _REPORTS = "acceleration.json", "reports"
 
@@ -70,8 +70,8 @@ class TrialKeeper:
     def start(self, number: int, attempt: Path, slot: TrialSlot, share: tuple[int, int]) -> tuple[int, socket.socket]:
         """Fork a keeper. Return its process id, and a socket that it closes at its end, after naming any OSError.
 
-        Its ``share`` is one of so many parts of the cores. It stores no result if the script was interrupted, or killed
-        by SIGKILL.
+        ``share`` is the index of its part of the cores, and the number of parts. It stores no result if the script was
+        interrupted, or killed by SIGKILL.
         """
         near, far = socket.socketpair()
         if (pid := os.fork()) == 0:

@@ -14,7 +14,7 @@ from manyhands.scripts.sweeps.folder import OUTPUT_FILE
 
 #: File systems fail a little before they report no space, so one counts as full with less than this, or a hundredth.
 MIN_FREE_B = 2**23
-#: So many lines about rejected writes are kept.
+#: The most lines about rejected writes that are kept.
 MAX_DENIALS = 20
 #: A script that prints without a pause gets its lines copied in batches, since it shares its core with the keeper.
 BATCH_S = 0.005

@@ -30,7 +30,7 @@ from manyhands.scripts.sweeps.summary import MAX_CHART_SERIES, SweepSummary, plo
 from manyhands.scripts.sweeps.sweep import ScriptSweep
 
 MAX_TERMINAL_ROWS, MAX_PAGE_ROWS, MAX_FINDINGS = 50, 1000, 5
-#: A curve is the mean of at most so many trials.
+#: The most trials of which a curve is the mean.
 MAX_CURVE_TRIALS = 20
 _PORT_IN_USE = re.compile(r"(?i)EADDRINUSE|address already in use")
 

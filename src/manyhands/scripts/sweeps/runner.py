@@ -27,11 +27,11 @@ from manyhands.scripts.sweeps.sweep import ScriptSweep
 log = logging.getLogger(__name__)
 
 TICK_S = 0.1
-#: Memory is measured at most so often, and for at most this part of the time.
+#: The shortest pause between two measurements of memory, and the largest fraction of the time that they take.
 MEASURE_EVERY_S, MEASURE_LOAD = 0.25, 0.01
-#: A trial fails when it has been killed so often. The last of these attempts has the machine's memory to itself.
+#: The number of kills at which a trial fails. The last of these attempts has the machine's memory to itself.
 MAX_KILLS = 3
-#: The free memory wavers, so a new limit is announced at most so often.
+#: The shortest pause between two announcements of a new limit, since the free memory wavers.
 EXPLAIN_EVERY_S = 20.0
 
 

@@ -27,7 +27,7 @@ from manyhands.scripts.sweeps.folder import SweepFolder
 from manyhands.scripts.sweeps.runner import TrialQueue, TrialRunner
 from manyhands.scripts.sweeps.sweep import ScriptSweep
 
-#: So many attempts are offered at a time.
+#: The most attempts that are offered at a time.
 MAX_OFFERED = 64
 _NUMBER_B = array.array("I").itemsize
 
@@ -56,7 +56,7 @@ class TrialSpool(TrialQueue):
             file.write(array.array("I", reversed(numbers)))
 
     def withdraw(self, count: int) -> list[int]:
-        """Take up to so many trials out of the queue."""
+        """Take up to ``count`` trials out of the queue."""
         with self._open_queue() as file:
             start = file.seek(max(file.seek(0, os.SEEK_END) - count * _NUMBER_B, 0))
             numbers = array.array("I", file.read())

@@ -42,9 +42,9 @@ from manyhands.scripts.sweeps.sweep import ScriptSweep
 
 #: In the sweep's folder: the snapshot for the tasks of Slurm.
 SNAPSHOT_FILE = "slurm/snapshot.tar"
-#: So many trials are looked at to tell whether a path with a placeholder names their results or their data.
+#: The most trials inspected to tell whether a path with a placeholder names their results or their data.
 MAX_INSPECTED = 1000
-#: So many files that earlier trials have delivered are hidden from a later one.
+#: The most files of earlier trials, once delivered, that are hidden from a later one.
 MAX_HIDDEN = 300
 _CURE = "Move it away, give each trial a path of its own with {trial}, or let all write it with --shared"
 

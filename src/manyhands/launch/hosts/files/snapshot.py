@@ -20,9 +20,9 @@ log = logging.getLogger(__name__)
 
 #: A transfer above this size is announced.
 ANNOUNCED_B = 10 * 10**6
-#: So many small files are held in memory, code first, for a host that needs them after the user has edited them.
+#: Limits for the small files held in memory, code first, for a host that needs them after the user has edited them.
 MAX_HELD_FILES, MAX_HELD_B = 5000, 50 * 10**6
-#: From this number on, small files travel many to a message. An entry of that takes about so many bytes.
+#: The number of small files from which many travel in one message, and the approximate size of an entry in it.
 MIN_PACKED_FILES, _ENTRY_B = 64, 120
 
 
