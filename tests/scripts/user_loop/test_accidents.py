@@ -196,7 +196,7 @@ worker.save("saved")
 WITH_SIGNALS_APART = """
 import itertools, sys, types
 from manyhands import cli
-from manyhands.scripts.user_loop.run import signals
+from manyhands.launch.supervision import signals
 signals.time = types.SimpleNamespace(monotonic=itertools.count().__next__)
 sys.exit(cli.main())
 """
