@@ -30,7 +30,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from manyhands._internal.number_checks import check_integer, is_positive
 from manyhands.communication.transports.torch_distributed.rendezvous import count_arrivals
 from manyhands.errors import BadInput, InvalidPlan, WorkerFailed
-from manyhands.launch.failure_reports import FailureReport, describe_failure, raise_cause
+from manyhands.launch.supervision.failures import FailureReport, describe_failure, raise_cause
 from manyhands.parallel.interfaces import Strategy
 from manyhands.scripts.user_loop import join
 from manyhands.scripts.user_loop.run.source import check_script

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import ManyhandsError
-from manyhands.launch.failure_reports import get_error_class_name, rebuild_error
+from manyhands.launch.supervision.failures import get_error_class_name, rebuild_error
 from manyhands.launch.transfer.messages import decode, encode
 
 #: Messages carry 64-bit words, which every transport moves.

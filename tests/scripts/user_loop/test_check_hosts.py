@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from manyhands.errors import DeadlineExceeded, WorkerFailed
-from manyhands.launch.failure_reports import FailureReport, describe_failure
+from manyhands.launch.supervision.failures import FailureReport, describe_failure
 from manyhands.scripts.user_loop.dry_run.ranks import LaunchedDryRun, RankOutcome
 from tests.scripts.user_loop.test_check import CHECK
 

@@ -23,7 +23,7 @@ from manyhands._internal.probe import probe
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands.errors import BadInput, FactoryFailed, ManyhandsError
 from manyhands.launch import environment
-from manyhands.launch.failure_reports import format_user_traceback
+from manyhands.launch.supervision.failures import format_user_traceback
 from manyhands.parallel.replica.passes import get_model_arguments
 from manyhands.tasks import models
 from manyhands.tasks.data import Splits

@@ -22,8 +22,8 @@ from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.errors import CommunicationError, DeadlineExceeded, ManyhandsError, PeerLost, WorkerFailed
-from manyhands.launch.failure_reports import FailureReport, describe_failure, raise_cause
 from manyhands.launch.groups.process_group import START_TIMEOUT_S
+from manyhands.launch.supervision.failures import FailureReport, describe_failure, raise_cause
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.parallel.strategies.common.step_sync import all_gather_json
 from manyhands.scripts.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
