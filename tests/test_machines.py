@@ -27,7 +27,7 @@ from manyhands.research.studies import presets
 from manyhands.research.studies.grid import FactorGrid, Study
 from manyhands.research.studies.runner.resolved_cells import resolve_cell
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
-from manyhands.scripts.user_loop.run.named_workers import add_named_workers
+from manyhands.scripts.user_loop.run.own_workers import add_named_workers
 from manyhands.training.machine_facts import collect_machine_environment
 from tests.machines import CORES, GB, MACHINES, on_each_machine, use_machine
 from tests.test_ci import list_readme_commands

@@ -13,7 +13,7 @@ from torch import nn
 
 import manyhands as mh
 from manyhands import cli
-from manyhands._internal import files, limits
+from manyhands._internal import files, number_checks
 from manyhands._internal.grammar import parse_call
 from manyhands._internal.reports.table import Table
 from manyhands.api.tasks import user_objects
@@ -32,7 +32,7 @@ ESCAPED = r"a\u001b[31m\u009b\u000db"
 def small_machine(tmp_path, monkeypatch):
     """100 MB of memory, so that a limit that fails to hold does no harm."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(limits, "read_process_memory_B", lambda: 10**8)
+    monkeypatch.setattr(number_checks, "read_process_memory_B", lambda: 10**8)
 
 
 def assert_rejected(arguments, message, capsys):
@@ -142,7 +142,7 @@ def test_too_many_layers_are_rejected(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", list(models.models))
 def test_counting_a_large_model_first_does_not_change_its_weights(spec, monkeypatch):
-    monkeypatch.setattr(limits, "read_process_memory_B", lambda: 10**10)
+    monkeypatch.setattr(number_checks, "read_process_memory_B", lambda: 10**10)
     monkeypatch.setattr(user_objects, "DRY_RUN_FROM_B", 1)
     monkeypatch.setattr(user_objects, "CHECK_EVERY_B", 1)
     states = []
@@ -169,7 +169,7 @@ def test_a_grid_is_counted_before_it_is_expanded(capsys):
         ("[" + "a." * 5000 + "a]", "nested more than 64"),
         ("a = 0x" + "f" * 5000, "an integer beyond"),
         ("a = " + "9" * 5000, "TOML"),
-        ("#" * (limits.MAX_FILE_B + 1), "larger than 8 MB"),
+        ("#" * (number_checks.MAX_FILE_B + 1), "larger than 8 MB"),
         ("a" * 100_000 + " = {}", "Known: "),
     ],
     ids=lambda text: text[:8],
@@ -219,7 +219,9 @@ def test_a_path_that_holds_no_data_is_explained(capsys):
 def test_the_reference_states_every_limit():
     numbers = set(re.findall(r"\d[\d,]*", BadInput.__doc__))
     in_words = ("MAX_FILE_B", "MAX_INTEGER", "MAX_BATCH_SIZE", "MAX_MEMORY_FRACTION")
-    assert {f"{n:,}" for name, n in vars(limits).items() if name[:4] == "MAX_" and name not in in_words} <= numbers
+    assert {
+        f"{n:,}" for name, n in vars(number_checks).items() if name[:4] == "MAX_" and name not in in_words
+    } <= numbers
 
 
 def test_only_control_characters_are_escaped():

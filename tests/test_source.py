@@ -96,7 +96,7 @@ def _bad_call(call: ast.Call, *, may_print: bool) -> list[str]:
 
 def test_multiprocessings_own_unpickler_reads_only_from_the_inherited_pipes():
     readers = {path.name for path in FILES if "ForkingPickler.loads" in path.read_text(encoding="utf-8")}
-    assert readers == {"object_transfer.py", "object_migration.py"}
+    assert readers == {"object_transfer.py"}
 
 
 #: The files of tests that may sleep: the helpers for waiting, the leak guard's grace period, a transport that polls.

@@ -36,7 +36,7 @@ from manyhands.launch.worker_group import start_worker_group
 from manyhands.planning.cluster import load
 from manyhands.planning.prediction import calibration, step_time
 from manyhands.planning.prediction.context import PredictionContext
-from manyhands.planning.simulation.spans import VirtualTrace
+from manyhands.planning.simulation.result import VirtualTrace
 from manyhands.research.literature.formulas import oyama
 from validation import interleaved, page, scores
 

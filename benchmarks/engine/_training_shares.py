@@ -22,7 +22,7 @@ PREPARING |= {("steps", "_compute_by_torch"), ("replay", "_run_segments")}
 #: Those whose own time is that of native kernels.
 KERNELS = {
     ("executable", "run_kernel"),
-    ("products", "multiply"),
+    ("kernels", "multiply"),
     ("executable", "run"),
     ("clipping", "_walk"),
     ("_training_shares", "run"),

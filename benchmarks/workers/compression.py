@@ -23,8 +23,8 @@ from benchmarks.harness import measure
 from benchmarks.harness.measure import Burst, Candidate, Spread
 from benchmarks.harness.reporting import Report, Target, arguments
 from manyhands._internal.host.process_memory import tune_allocator
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import Compressor, parse_compressor
 from manyhands.communication.compression.powersgd import PowerSGD, orthogonalize
 from manyhands.communication.compression.random_k import RandomK

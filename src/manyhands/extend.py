@@ -14,8 +14,7 @@ from manyhands.communication.communicator import (
     Received,
     Work,
 )
-from manyhands.communication.compression.common.layout import VectorLayout
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Compressor, ExchangeCost
 from manyhands.communication.transport import Rendezvous, StartMethod, Transport, UnavailableReason, WorkerSlot
 from manyhands.communication.transports.common.world import World

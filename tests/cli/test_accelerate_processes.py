@@ -16,7 +16,7 @@ import torch
 
 from manyhands._internal.timing import use_torch_threads
 from manyhands.engine.acceleration_report import AccelerationReport, CostlyReason, join_reports
-from manyhands.engine.autostart import children, core_shares, launcher, reports
+from manyhands.engine.autostart import children, launcher, reports
 from tests.engine.tape.programs import needs_library
 
 needs_posix = pytest.mark.skipif(os.name == "nt", reason="needs fork and a shell")
@@ -160,10 +160,10 @@ def test_reports_add_up_without_the_time_of_a_parent_that_only_waits():
 @pytest.mark.parametrize(("cores", "siblings", "share"), [(2, 1, 1), (16, 3, 4), (64, 4, 12), (4, 9, 1)])
 def test_children_share_the_cores_while_they_train(cores, siblings, share, monkeypatch):
     now_s, threads = [1000.0], [cores]
-    monkeypatch.setattr(core_shares, "_count_cores", lambda: cores)
+    monkeypatch.setattr(children, "_count_cores", lambda: cores)
     monkeypatch.setattr(torch, "get_num_threads", lambda: threads[-1])
     monkeypatch.setattr(torch, "set_num_threads", threads.append)
-    for name in core_shares.THREAD_VARIABLES:
+    for name in children.THREAD_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     child = children.TrainingProcess(mock.Mock(report=lambda: make_report(native_steps=1)), ".", lambda: now_s[0])
     child.reset()
@@ -182,8 +182,8 @@ def test_children_share_the_cores_while_they_train(cores, siblings, share, monke
 @pytest.fixture
 def side_by_side(monkeypatch):
     """A first process with 12 cores, three threads, and a function that lets some step and returns all their shares."""
-    monkeypatch.setattr(core_shares, "_count_cores", lambda: 12)
-    for name in core_shares.THREAD_VARIABLES:
+    monkeypatch.setattr(children, "_count_cores", lambda: 12)
+    for name in children.THREAD_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     with use_torch_threads(12), contextlib.ExitStack() as stack:
         pools, now_s = [stack.enter_context(ThreadPoolExecutor(1)) for _ in range(3)], [1000.0]
@@ -209,7 +209,7 @@ def test_threads_share_the_cores_while_they_train_and_no_other_thread_notices(si
     assert take_steps(0, 1, 2) == [4, 4, 4]
     with ThreadPoolExecutor(1) as later:
         assert later.submit(torch.get_num_threads).result(60) == 12
-    for _ in range(core_shares.BUSY_STEPS - 1):  # the others may only be slow
+    for _ in range(children.BUSY_STEPS - 1):  # the others may only be slow
         assert take_steps(0) == [4, 4, 4]
     assert take_steps(0) == [12, 4, 4]
     assert not reports.list_reports("."), "the first process publishes nothing"
@@ -237,7 +237,7 @@ def test_a_thread_keeps_the_threads_that_the_script_has_chosen(side_by_side, mon
 @pytest.mark.wide
 @needs_library
 def test_trainings_in_threads_share_the_cores_and_learn_what_they_do_alone(monkeypatch):
-    for name in core_shares.THREAD_VARIABLES:
+    for name in children.THREAD_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     Path("threads.py").write_text(THREADS)
     plain = subprocess.run([sys.executable, "threads.py"], capture_output=True, text=True, timeout=100, check=True)

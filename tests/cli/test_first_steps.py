@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 import manyhands as mh
 from manyhands._internal.wrapping import wrap_for, wrap_lines
-from manyhands.cli.arguments.wrong_guesses import explain_late_compare
+from manyhands.cli.arguments.parser import explain_late_compare
 from manyhands.errors import BadInput
 from tests.scripts.user_loop.running import on_workers
 

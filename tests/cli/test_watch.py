@@ -15,7 +15,7 @@ from rich.console import Console
 from manyhands._internal.records import format_json
 from manyhands._internal.reports.text_plot import plot_curve
 from manyhands.cli.commands import watch
-from manyhands.cli.watch import logs
+from manyhands.cli.watch import snapshot
 from manyhands.cli.watch.diagnosis import diagnose_run
 from manyhands.cli.watch.screen import format_screen
 from manyhands.cli.watch.snapshot import read_snapshot
@@ -213,10 +213,10 @@ def test_repeated_steps_damaged_lines_and_nonfinite_losses(run, tmp_path):
 
 
 def test_a_long_log_is_sampled_from_its_first_line_to_its_last(tmp_path, monkeypatch):
-    monkeypatch.setattr(logs, "SAMPLED_LINES", 50)
-    monkeypatch.setattr(logs, "TAIL_B", 400)
+    monkeypatch.setattr(snapshot, "SAMPLED_LINES", 50)
+    monkeypatch.setattr(snapshot, "TAIL_B", 400)
     (tmp_path / "metrics.jsonl").write_text("".join(f'{{"step": {i}, "my_loss": {i}}}\n' for i in range(1, 20_001)))
-    losses = logs.read_losses(tmp_path)
+    losses = snapshot.read_losses(tmp_path)
     steps = [step for step, _ in losses.points]
     assert (losses.name, steps[0], steps[-5:]) == ("my_loss", 1, list(range(19_996, 20_001)))
     assert len(steps) < 70

@@ -3,8 +3,7 @@
 import torch
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import parse_compressor
 
 

@@ -16,7 +16,7 @@ from manyhands._internal.host.system import retry_while_open
 from manyhands.communication.communicator import DONE, Communicator, Received, Work, make_length_error
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transport import Rendezvous, StartMethod, Transport, WorkerSlot
-from manyhands.communication.transports.common import exchange
+from manyhands.communication.transports.common import in_process
 from manyhands.errors import DeadlineExceeded
 
 
@@ -100,23 +100,23 @@ class PostCommunicator(Communicator):
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
         parts = self._of_all(x)
-        exchange.all_reduce(parts, self._weights(weight))
+        in_process.all_reduce(parts, self._weights(weight))
         x.copy_(parts[self.rank])
         return DONE
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
         parts = self._of_all(x)
-        exchange.reduce_scatter(parts, self._weights(weight))
+        in_process.reduce_scatter(parts, self._weights(weight))
         x.copy_(parts[self.rank])
 
     def _all_gather(self, x: Tensor, bounds: Sequence[tuple[int, int]]) -> Work:
         parts = self._of_all(x)
-        exchange.all_gather(parts, bounds)
+        in_process.all_gather(parts, bounds)
         x.copy_(parts[self.rank])
         return DONE
 
     def _all_to_all(self, x: Tensor) -> Tensor:
-        return exchange.all_to_all(self._of_all(x))[self.rank]
+        return in_process.all_to_all(self._of_all(x))[self.rank]
 
     def _broadcast(self, x: Tensor, root: int) -> Work:
         x.copy_(self._of_all(x)[root])

@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from manyhands.communication.compression import compressors, powersgd, strom, terngrad
 from manyhands.communication.compression.common import bits
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
 from manyhands.communication.compression.common.sparse_entries import find_top_k
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.communication.compression.one_bit import compute_levels
 from manyhands.errors import BadInput, DamagedPayload, UnknownName

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.meter import FIRST_MEASURED, MEASURE_EVERY, CompressionMeter
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.testing import run_ranks
 from tests.communication.compression_jobs import make_vector

@@ -14,9 +14,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import manyhands as mh
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError, NonFiniteLoss
 from manyhands.parallel.interfaces import guard
-from manyhands.training import nonfinite
+from manyhands.training import gpu, nonfinite
 from manyhands.training.checkpoints.checkpoint import load_newest
-from manyhands.training.gpu import deferred_losses
 from manyhands.training.plan import PlanEnvironment, resolve
 from tests.devices.runs import assert_same_model, cases, layers, normed, train, train_and_resume
 
@@ -62,7 +61,7 @@ def outcome(folder, **options):
     usual = {"model": normed, "optimizer": "adam", "schedule": "cosine", "ema": 0.9, "steps": 7, "batch_size": 8}
     error = ""
     try:
-        with patch.object(deferred_losses, "READ_INTERVAL_S", 1e6), patch.object(nonfinite, "MAX_CONSECUTIVE_SKIPS", 2):
+        with patch.object(gpu, "READ_INTERVAL_S", 1e6), patch.object(nonfinite, "MAX_CONSECUTIVE_SKIPS", 2):
             train(folder, **usual | options)
     except NonFiniteLoss as e:
         error = str(e).replace(folder, "")

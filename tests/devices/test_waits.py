@@ -10,9 +10,9 @@ from torch import nn
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.tasks.data.pixels import ByteImages
 from manyhands.tasks.models import host_copies
-from manyhands.training.gpu import deferred_losses
+from manyhands.training import gpu
 from manyhands.training.logging import step_log
-from manyhands.training.sampling import to_gpu
+from manyhands.training.sampling import batches as to_gpu
 from tests.devices.fake_cuda import GPUS
 from tests.devices.runs import assert_same_model, cases, normed, stand_in_only, train, train_and_resume, wide
 from tests.devices.test_ranks import as_launched, on_ranks
@@ -25,7 +25,7 @@ def waits_of_two_steps(folder=None, **options):
     counts = []
     for steps in (2, 4):
         GPUS.waits.clear()
-        with patch.object(deferred_losses, "READ_INTERVAL_S", 1e6), patch.object(step_log, "MIN_LOG_INTERVAL_S", 1e6):
+        with patch.object(gpu, "READ_INTERVAL_S", 1e6), patch.object(step_log, "MIN_LOG_INTERVAL_S", 1e6):
             train(folder and f"{folder}/{steps}", steps=steps, **options)
         counts.append(GPUS.waits.copy())
     return Counter(reason for reason, _ in (counts[1] - counts[0]).elements())

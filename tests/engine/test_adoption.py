@@ -20,7 +20,8 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.torch_patches import list_patched
-from manyhands.engine import adoption, report_building
+from manyhands.engine import acceleration as report_building
+from manyhands.engine import adoption
 from manyhands.engine.operators.bindings import walker
 from manyhands.engine.operators.bindings.kernels import kernel_clock
 from manyhands.engine.tape.compile import executable

@@ -32,7 +32,7 @@ def graphs(monkeypatch, without_progress_thread):
 
     seen = []
     monkeypatch.setattr(torch._TorchCompileInductorWrapper, "__call__", compile_graph)
-    monkeypatch.setattr(compilation, "MAX_VAIN_STEPS", PATIENCE)
+    monkeypatch.setattr(compilation, "MAX_MISSES", PATIENCE)
     monkeypatch.setattr(compilation, "find_compiler_problem", str)
     monkeypatch.setattr(compilation, "_can_compile", functools.cache(compilation._can_compile.__wrapped__))
     torch.compiler.reset()

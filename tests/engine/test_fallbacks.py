@@ -15,9 +15,9 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
 from manyhands._internal import comparison, timing
-from manyhands.engine.operators.convolution import function as convolution
+from manyhands.engine.operators.convolution import module as convolution
 from manyhands.engine.patches.layers import use_native_layers
-from manyhands.engine.tape.follow.single_calls import table
+from manyhands.engine.tape.follow.single_calls import dispatch
 from manyhands.engine.tape.follow.single_calls.products import LargeProducts
 from manyhands.engine.tape.replay import check
 from manyhands.engine.tape.replay.regions import recording
@@ -214,7 +214,7 @@ def test_no_kernel_computes_the_layers_of_a_program_that_has_failed_its_check(mo
 def test_a_single_call_with_a_wrong_gradient_is_left_to_torch(monkeypatch):
     layer, x = nn.Conv2d(64, 64, 3), torch.randn(4, 64, 18, 18)
     expected, backward = differentiate(layer, x), convolution._ConvolutionFunction.backward
-    monkeypatch.setattr(table, "_verdicts", {})
+    monkeypatch.setattr(dispatch, "_verdicts", {})
     monkeypatch.setattr(convolution._ConvolutionFunction, "backward", lambda ctx, dy: backward(ctx, 1.01 * dy))
     with use_native_layers(layer):
         torch.testing.assert_close(differentiate(layer, x), expected, rtol=0, atol=0)

@@ -12,8 +12,7 @@ from torch.nn.utils import parametrizations
 import manyhands as mh
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.engine import native as native_engine
-from manyhands.engine.chain.lowering import lower_model
-from manyhands.engine.chain.speedup import estimate_chain_gain
+from manyhands.engine.chain.lowering import estimate_chain_gain, lower_model
 from manyhands.engine.native import NativeEngine, NativeStep, stop_native_engine
 from manyhands.engine.operators.bindings import library
 from manyhands.parallel.interfaces import Batch

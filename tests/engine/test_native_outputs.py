@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.engine.chain.evaluation import EVAL_CHUNK_SIZE, NativeEvaluator
 from manyhands.engine.chain.lowering import lower_model
+from manyhands.engine.native import EVAL_CHUNK_SIZE, NativeEvaluator
 from manyhands.engine.operators.bindings import library
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())

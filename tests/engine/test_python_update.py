@@ -45,7 +45,7 @@ class Rule(optim.Optimizer):
 @pytest.fixture(autouse=True)
 def runs(monkeypatch):
     """Replay whatever it gains, and list the runs of programs."""
-    monkeypatch.setattr(deferral, "TRIAL_STEPS", 0)
+    monkeypatch.setattr(deferral, "JUDGED_STEPS", 0)
     seen, original = [], program.UpdateProgram.set_numbers
     monkeypatch.setattr(program.UpdateProgram, "set_numbers", lambda *args: seen.append(original(*args)))
     return seen
@@ -236,7 +236,7 @@ def test_what_no_mode_would_see_leaves_the_steps_to_torch(rule, name, runs):
 
 
 def test_an_optimizer_that_would_lose_goes_back_to_torch(monkeypatch):
-    monkeypatch.setattr(deferral, "TRIAL_STEPS", 4)
+    monkeypatch.setattr(deferral, "JUDGED_STEPS", 4)
     update = compare(functools.partial(Rule, rule=normalize))
     assert (update.native_steps, update.torch_steps) == (4, STEPS - 4)
 

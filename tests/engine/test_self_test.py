@@ -21,7 +21,7 @@ pytestmark = needs_library
 COVERAGE = """
 import json, sys
 from manyhands._internal import torch_patches
-from manyhands.engine.autostart import self_test
+from manyhands.engine.autostart import selftest
 
 patches, reached, apply = {}, set(), torch_patches._PatchChain.apply
 
@@ -43,7 +43,7 @@ def note_call(frame, *_):
 
 codes, torch_patches._PatchChain.apply = set(), note_patch
 sys.settrace(note_call)
-self_test.main()
+selftest.main()
 print(json.dumps([len(patches), [name for name, forms in patches.items() if not forms & reached]]))
 """
 UNSEEN_FUNCTIONS = """

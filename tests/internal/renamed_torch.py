@@ -87,7 +87,7 @@ def run_script(prepare=lambda *objects: objects):
 
 
 def try_cuda():
-    from manyhands.engine.cuda_as_cpu.table import translate_cuda
+    from manyhands.engine.cuda_as_cpu.translations import translate_cuda
     from manyhands.errors import BadInput
 
     try:

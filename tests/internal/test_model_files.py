@@ -2,8 +2,7 @@
 
 import huggingface_hub
 
-from manyhands._internal.model_files import ModelFiles
-from manyhands._internal.model_names import parse_pretrained
+from manyhands._internal.model_names import ModelFiles, parse_pretrained
 
 
 def test_a_branch_that_moves_does_not_mix_commits(tmp_path, monkeypatch):

@@ -15,7 +15,7 @@ from torch import nn
 
 import manyhands as mh
 from manyhands._internal.probe import copy_model, probe
-from manyhands._internal.torch_compat.storages import is_copy_on_write
+from manyhands._internal.torch_compat.tensors import is_copy_on_write
 from tests.stateful import StatefulLoss, build_stateful_model, take_snapshot
 
 GLOBAL_MODEL = nn.Linear(2, 2)

@@ -1391,7 +1391,7 @@ def test_every_name_has_a_test():
 
 #: Names that torch's objects have too, where they belong to something else: (file, name).
 NOT_TORCH = {
-    ("engine/operators/tuning/cache.py", "_name"),  # ctypes.CDLL
+    ("engine/operators/tuning/selection.py", "_name"),  # ctypes.CDLL
     ("launch/hosts/remote/rank_starter.py", "_shutdown"),  # threading
     ("communication/transports/external.py", "_world"),  # an attribute of our own
     ("planning/simulation/sized/tensors.py", "_base"),  # a slot of our own

@@ -14,7 +14,7 @@ import torch
 
 from manyhands._internal import torch_lookup
 from manyhands._internal.torch_patches import list_patched, patch_torch
-from manyhands.engine.cuda_as_cpu.table import translate_cuda
+from manyhands.engine.cuda_as_cpu.translations import translate_cuda
 from manyhands.engine.operators.bindings import library
 from manyhands.errors import BadInput
 from tests.internal.test_torch_compat import STATEMENTS, compat, is_private

@@ -14,7 +14,7 @@ import manyhands as mh
 from manyhands._internal.host import futex, quota, socket_paths
 from manyhands.cli.diagnostics import doctor
 from manyhands.communication import get_transport
-from manyhands.communication.transports.mpi.window_capacity import WindowRequest, check_capacity
+from manyhands.communication.transports.mpi.window import WindowRequest, check_capacity
 from manyhands.errors import BadInput
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.training.machine_facts import collect_machine_environment

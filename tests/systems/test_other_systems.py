@@ -16,8 +16,8 @@ from manyhands._internal.host import futex, process_memory, system
 from manyhands.cli.diagnostics import doctor
 from manyhands.engine.operators.bindings import library
 from manyhands.errors import BadInput
-from manyhands.launch.smoke_job import SUM_RANKS
 from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import SUM_RANKS
 from manyhands.parallel.replica.flat_model import FlatModel
 from tests.systems.pretending import make_environment
 from tests.waiting import HANG_GUARD_S

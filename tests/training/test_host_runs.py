@@ -10,8 +10,7 @@ import torch
 import manyhands as mh
 from manyhands._internal.host.folder_lock import FolderLock
 from manyhands.errors import BadInput
-from manyhands.launch.hosts.events import NOTICE_VARIABLE
-from manyhands.launch.hosts.restart import ATTEMPT_VARIABLE, AttemptContext
+from manyhands.launch.hosts.events import ATTEMPT_VARIABLE, NOTICE_VARIABLE, AttemptContext
 from manyhands.training.checkpoints import checkpoint, copies
 from tests.training.factories import HERE
 from tests.training.fake_hosts import fill_disks, flip_bit, list_steps, read_tree, run_on_hosts

@@ -18,7 +18,7 @@ from manyhands.parallel.interfaces import Block
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint, parts
 from manyhands.training.checkpoints.parts import PartWriter, TensorPart
-from manyhands.training.large_model import WHOLE_MODEL_NOTE
+from manyhands.training.partitioning import WHOLE_MODEL_NOTE
 from tests.training import large_models
 
 ROOT = Path(__file__).parents[2]

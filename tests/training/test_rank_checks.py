@@ -17,8 +17,7 @@ from torch.utils.data import IterableDataset, Subset, TensorDataset
 from manyhands.errors import BadInput
 from manyhands.tasks.data.dataset import Arrays, CollatedDataset
 from manyhands.testing import run_ranks
-from manyhands.training.rank_checks.isolated_read import collect_in_child
-from manyhands.training.rank_checks.samples import find_data_difference
+from manyhands.training.rank_checks.samples import collect_in_child, find_data_difference
 from manyhands.training.rank_checks.settings import check_same_settings, describe_spec
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="samples are read only on Linux")

@@ -8,7 +8,7 @@ import manyhands as mh
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.cli import options
 from manyhands.cli.arguments.request import build_task_and_plan
-from manyhands.launch.hosts import restart
+from manyhands.launch.hosts import events
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
 from manyhands.training.plan import PlanEnvironment
 from manyhands.training.remaining_ranks import list_possible_sizes, shrink_plan
@@ -50,8 +50,8 @@ def test_possible_sizes_are_those_that_validation_accepts(plan, sizes):
 
 @pytest.fixture
 def _second_of_three_ranks_is_lost(monkeypatch):
-    monkeypatch.setattr(restart, "is_supervised", lambda: True)
-    attempt = restart.AttemptContext(number=1, full_size=3, ranks=[0, 2], folders=["runs/a"])
+    monkeypatch.setattr(events, "is_supervised", lambda: True)
+    attempt = events.AttemptContext(number=1, full_size=3, ranks=[0, 2], folders=["runs/a"])
     launcher = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
     for name, value in (attempt.as_variables() | launcher).items():
         monkeypatch.setenv(name, value)
@@ -72,6 +72,6 @@ def test_script_that_names_its_workers_continues_with_fewer():
 
 @pytest.mark.usefixtures("_second_of_three_ranks_is_lost")
 def test_only_folders_of_earlier_attempts_are_resumed():
-    assert restart.is_restart_of(os.path.join(".", "runs", "a", ""))
-    assert not restart.is_restart_of("runs/b")
-    assert not restart.is_restart_of(None)
+    assert events.is_restart_of(os.path.join(".", "runs", "a", ""))
+    assert not events.is_restart_of("runs/b")
+    assert not events.is_restart_of(None)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from manyhands._internal.host import system
-from manyhands._internal.limits import MAX_DEPTH, MAX_FILE_B, MAX_INTEGER
+from manyhands._internal.number_checks import MAX_DEPTH, MAX_FILE_B, MAX_INTEGER
 
 #: Byte-order marks and their encodings; UTF-32 comes first, as its mark begins with UTF-16's.
 _BYTE_ORDER_MARKS = (

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from manyhands._internal.limits import MAX_DEPTH, MAX_DIGITS, MAX_TEXT_LENGTH
+from manyhands._internal.number_checks import MAX_DEPTH, MAX_DIGITS, MAX_TEXT_LENGTH
 from manyhands.errors import BadInput, shorten
 
 #: Lock for parsing Python's grammar. CPython 3.11.4 to 3.11.7 and 3.12.0 to 3.12.1 count the depth of a syntax tree in

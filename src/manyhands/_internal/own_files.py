@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from manyhands._internal import files
-from manyhands._internal.limits import MAX_FILE_B
+from manyhands._internal.number_checks import MAX_FILE_B
 from manyhands.errors import BadInput
 
 

@@ -19,8 +19,8 @@ from torch import nn
 from torch.compiler import is_dynamo_compiling
 
 from manyhands._internal.torch_compat.compiler import get_frame_compiler, hide_from_compiler, is_under_compiler
+from manyhands._internal.torch_compat.contexts import is_profiling
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, has_members, plain_call
-from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands._internal.torch_patches import Patch, exchange_attribute, patch_torch
 
 P = ParamSpec("P")

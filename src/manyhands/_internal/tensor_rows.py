@@ -5,6 +5,7 @@ The data sets of other libraries go to the `BATCH_READERS`.
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import sys
 from collections.abc import Callable
@@ -15,10 +16,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset, default_collate, get_worker_info
 
-from manyhands._internal.loader_messages import MAX_INLINE_B, pack_small_tensors
 from manyhands._internal.registry import import_object
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.loaders import DEFAULT_COLLATIONS, has_default_collation
+from manyhands._internal.torch_compat.tensors import storage_id
 from manyhands.errors import BadInput
 
 #: By the library that defines a data set's ``__getitem__``. Given that data set, valid indices and a ``collate_fn``,
@@ -33,6 +34,8 @@ _DTYPES = frozenset({
     torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.bool,
     torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8,
 })  # fmt: skip
+#: A pipe holds 64 KB before its writer has to wait.
+MAX_INLINE_B = 48 * 2**10
 
 
 def has_plain_rows(dataset: Any) -> bool:
@@ -151,3 +154,53 @@ def _is_plain(x: Any) -> bool:
     is_dense = type(x) is Tensor and x.is_cpu and x.layout is torch.strided and not x.is_nested
     # Stacking rows with more dims may keep their memory format.
     return is_dense and x.dtype in _DTYPES and not x.requires_grad and (x.dim() <= 3 or x.is_contiguous())
+
+
+# -- loader messages ---------------------------------------------------------------------------------------------------
+# Lets a `DataLoader`'s worker send small tensors inside its message.
+#
+# Torch gives each tensor a file in shared memory, and passes that over a connection of its own. For a batch of labels
+# or indices this takes longer than a small step.
+
+
+def pack_small_tensors(batch: Any) -> Any:
+    """Return what arrives like ``batch``. Only plain lists, tuples and dicts are opened, and anything else stays."""
+    leaves: list[Any] = []
+    _map(leaves.append, batch, depth=4)
+    if not all(type(x) in (Tensor, int, float, bool, str, type(None)) for x in leaves):  # it may share their memory
+        return batch
+    tensors = [x for x in leaves if type(x) is Tensor]
+    if not all(x.is_cpu and x.layout is torch.strided and not x.is_nested for x in tensors):
+        return batch
+    if len(set(map(storage_id, tensors))) < len(tensors):
+        return batch
+    packed, size_B = {}, 0
+    for x in sorted(filter(_is_private, tensors), key=lambda x: x.nbytes):
+        if (size_B := size_B + x.nbytes) <= MAX_INLINE_B:
+            packed[id(x)] = _PackedTensor(x)
+    return _map(lambda x: packed.get(id(x), x), batch, depth=4) if packed else batch
+
+
+def _map(function: Any, x: Any, depth: int) -> Any:
+    if depth and type(x) in (list, tuple):
+        return type(x)([_map(function, item, depth - 1) for item in x])
+    if depth and type(x) is dict:
+        return {key: _map(function, item, depth - 1) for key, item in x.items()}
+    return function(x)
+
+
+def _is_private(x: Tensor) -> bool:
+    is_special = x.requires_grad or x.is_quantized or x.is_conj() or x.is_neg() or x.is_shared()  # type: ignore[no-untyped-call]
+    return not is_special and x.is_contiguous() and 0 < x.nbytes == x.untyped_storage().nbytes()
+
+
+class _PackedTensor:
+    def __init__(self, x: Tensor) -> None:
+        self._parts = bytearray(ctypes.string_at(x.data_ptr(), x.nbytes)), x.dtype, tuple(x.shape)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _unpack, self._parts
+
+
+def _unpack(content: bytearray, dtype: torch.dtype, shape: tuple[int, ...]) -> Tensor:
+    return torch.frombuffer(content, dtype=dtype).view(shape).clone()

@@ -1,9 +1,10 @@
-"""Lists the tensors in a structure: quickly in containers, or also in the attributes of objects."""
+"""Lists the tensors in a structure, and tells which classes of tensors behave as torch's own do."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+import functools
+from collections.abc import Callable, Mapping
 from types import EllipsisType, NoneType
 from typing import Any
 
@@ -16,6 +17,13 @@ from manyhands._internal.torch_compat.trees import tree_leaves
 _ATOMS = frozenset({NoneType, bool, int, float, str, slice, EllipsisType, torch.dtype, torch.device, torch.Size})
 #: Objects may refer to each other in circles.
 MAX_DEPTH = 6
+#: What a subclass may define anew, since no computation uses it.
+_HARMLESS = frozenset(
+    {"__new__", "__init__", "__init_subclass__", "__repr__", "__str__", "__deepcopy__", "__reduce_ex__"}
+    | {"__getstate__", "__setstate__", *vars(type("Empty", (), {"__annotations__": {}}))}
+    | {"__slots__", "__firstlineno__", "__static_attributes__"}
+)
+_remember: Callable[..., Callable[[type], bool]] = functools.lru_cache(maxsize=1024)
 
 
 def list_tensors(tree: Any) -> list[Tensor]:
@@ -53,3 +61,18 @@ def list_output_tensors(output: Any, depth: int = MAX_DEPTH) -> list[Tensor]:
     else:
         items = list(getattr(output, "__dict__", {}).values())
     return [x for item in items for x in list_output_tensors(item, depth - 1)]
+
+
+@_remember
+def is_parameter_type(kind: type) -> bool:
+    """Return whether a class is `nn.Parameter`, or a subclass that only adds to it, such as a label."""
+    if not issubclass(kind, nn.Parameter):
+        return False
+    added = {name for base in kind.__mro__ if base not in nn.Parameter.__mro__ for name in vars(base)}
+    return not any(hasattr(nn.Parameter, name) for name in added - _HARMLESS)
+
+
+@_remember
+def is_plain_type(kind: type) -> bool:
+    """Return whether a class is `Tensor`, or one that `is_parameter_type` accepts."""
+    return kind is Tensor or is_parameter_type(kind)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
+from manyhands._internal.number_checks import MAX_WORKERS_ONE_BY_ONE
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.errors import BadInput

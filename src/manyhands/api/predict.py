@@ -23,8 +23,8 @@ from manyhands.training.task import Task, check_is_task
 
 if TYPE_CHECKING:
     from manyhands.planning.cluster import Cluster
-    from manyhands.planning.prediction.host_advice import HostAdvice
     from manyhands.planning.prediction.step_time import Prediction, Source
+    from manyhands.planning.prediction.step_time.step import HostAdvice
 
 
 @run_on_probe
@@ -64,9 +64,8 @@ def predict(
     from manyhands.api.trials import trial_run
     from manyhands.planning.prediction import step_time
     from manyhands.planning.prediction.context import PredictionContext
-    from manyhands.planning.prediction.memory.capacity import find_memory_problem
-    from manyhands.planning.prediction.memory.gpu import list_gpu_memory_notes
-    from manyhands.planning.prediction.step_time.extrapolation import extrapolate_runs
+    from manyhands.planning.prediction.memory.capacity import find_memory_problem, list_gpu_memory_notes
+    from manyhands.planning.prediction.step_time.step import extrapolate_runs
 
     check_is_task(task, "predict")
     if compute is not None and compute not in step_time.SOURCES:

@@ -8,16 +8,20 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from manyhands._internal.limits import MAX_WORKERS
-from manyhands._internal.number_checks import is_int_at_least, is_positive
+from manyhands._internal.number_checks import MAX_WORKERS, is_int_at_least, is_positive
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.api.predict import predict
 from manyhands.api.simulate import DEFAULT_CLUSTER, simulate
 from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import Strategy
-from manyhands.planning.simulation.scaling.result import Scaling, ScalingCurve, ScalingPoint, compute_steps_to_result
-from manyhands.planning.simulation.scaling.sweep import list_doublings
+from manyhands.planning.simulation.scaling import (
+    Scaling,
+    ScalingCurve,
+    ScalingPoint,
+    compute_steps_to_result,
+    list_doublings,
+)
 from manyhands.tasks.optim import optimizers
 from manyhands.training.plan import Plan, ResolvedPlan, parse_strategy
 from manyhands.training.plan.engines import EAGER

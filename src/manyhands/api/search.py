@@ -33,19 +33,19 @@ from manyhands.tasks.models import metric_functions, metrics
 from manyhands.tasks.models.pretrained import get_notes
 from manyhands.training.evaluation.best import BUILTIN_METRICS, is_higher_better
 from manyhands.training.plan import Plan, PlanResolution, resolve
-from manyhands.training.plan.default_workers import MIN_SAMPLES_PER_WORKER
 from manyhands.training.plan.engines import AUTO, EAGER
+from manyhands.training.plan.placement import MIN_SAMPLES_PER_WORKER
 from manyhands.training.sampling.sample_mixing import find_mixing
 from manyhands.training.task import Task
 
 if TYPE_CHECKING:
     from manyhands.planning.cluster import Cluster
     from manyhands.planning.prediction.context import PredictionContext
-    from manyhands.planning.prediction.host_advice import HostAdvice
     from manyhands.planning.prediction.search.findings import SamplesToTarget
     from manyhands.planning.prediction.search.ranking import Ranking
     from manyhands.planning.prediction.step_time import Source
-    from manyhands.planning.simulation.scaling.target import MetricTarget
+    from manyhands.planning.prediction.step_time.step import HostAdvice
+    from manyhands.planning.simulation.scaling import MetricTarget
 
 #: The default time of a search that runs plans or lets them learn. With the start of Python it stays under a minute.
 DEFAULT_SEARCH_S = 50.0

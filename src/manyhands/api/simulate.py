@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands._internal.limits import MAX_WORKERS, MAX_WORKERS_IN_PROCESS
-from manyhands._internal.number_checks import check_memory, format_integer
+from manyhands._internal.number_checks import MAX_WORKERS, MAX_WORKERS_IN_PROCESS, check_memory, format_integer
 from manyhands.api.plans.host_plans import fit_plan_to_hosts, restore_host_choices
 from manyhands.api.plans.resolve_plan import PlanResolver, log
 from manyhands.api.tasks.device_guard import run_on_probe

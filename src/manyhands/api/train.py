@@ -12,11 +12,9 @@ from typing import Any
 from manyhands.api.plans.deferred_model import LargeModelPlanner
 from manyhands.api.plans.resolve_plan import PlanResolver, log_notes
 from manyhands.api.runs.add_worker import run_with_joins
-from manyhands.api.runs.option_checks import check_run_options
-from manyhands.api.runs.plan_file import format_plan_file
-from manyhands.api.runs.request_check import adopt_outputs, check_same_request, check_same_resume
+from manyhands.api.runs.request_check import adopt_outputs, check_run_options, check_same_request, check_same_resume
 from manyhands.api.runs.run_workers import check_folder, lock_run_folder, run_under_launcher
-from manyhands.api.runs.stored_run import open_stored_run
+from manyhands.api.runs.stored_run import format_plan_file, open_stored_run
 from manyhands.api.runs.train_result import Result, build_result
 from manyhands.api.tasks.device_guard import run_with_modules_on_cpu
 from manyhands.api.tasks.held_out import is_tiny
@@ -34,7 +32,7 @@ from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.launch import environment
 from manyhands.launch.groups import fork_server
-from manyhands.launch.hosts.restart import is_restart_of
+from manyhands.launch.hosts.events import is_restart_of
 from manyhands.tasks.data.loaders.random_state import seed_python_and_numpy
 from manyhands.tasks.data.user_files.reader import check_description, check_same_file
 from manyhands.training.attribute_changes import compute_digests

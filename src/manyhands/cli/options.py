@@ -13,8 +13,16 @@ import sys
 from collections.abc import Sequence
 
 from manyhands.cli import hosts
-from manyhands.cli.arguments import torchrun_flags, wrong_guesses
-from manyhands.cli.arguments.parser import CompletionAction, Parser, VersionAction, format_commands
+from manyhands.cli.arguments import torchrun_flags
+from manyhands.cli.arguments.parser import (
+    CompletionAction,
+    Parser,
+    VersionAction,
+    explain_arguments,
+    explain_option,
+    format_commands,
+    reject_script_as_command,
+)
 from manyhands.cli.commands import COMMAND_GROUPS, COMMANDS
 from manyhands.errors import BadInput, UnknownName
 
@@ -34,7 +42,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     command = next((a for a in arguments if not a.startswith("-")), None)
     is_shell_name = command is not None and "--completion" in arguments[: arguments.index(command)]
     if command is not None and command not in commands and not is_shell_name:
-        wrong_guesses.reject_script_as_command(arguments[arguments.index(command) :])
+        reject_script_as_command(arguments[arguments.index(command) :])
         raise UnknownName("command", command, commands)
     if command == "run":
         first = arguments.index(command) + 1
@@ -47,12 +55,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         raise BadInput("no command was given. The commands are " + ", ".join(commands) + ".")
     unknown = next((a.partition("=")[0] for a in extra if a.startswith("-")), None)
     if unknown is not None:
-        if advice := wrong_guesses.explain_option(command, unknown, arguments[arguments.index(command) + 1 :]):
+        if advice := explain_option(command, unknown, arguments[arguments.index(command) + 1 :]):
             raise BadInput(advice)
         names = [name for name in commands[command]._option_string_actions if name.startswith("--")]
         raise UnknownName(f"option of manyhands {command}", unknown, names)
     if extra:
-        advice = wrong_guesses.explain_arguments(command, extra) or f"All options: manyhands {command} --help"
+        advice = explain_arguments(command, extra) or f"All options: manyhands {command} --help"
         raise BadInput(f"{command} does not take the argument {extra[0]!r}. {advice}")
     return args
 

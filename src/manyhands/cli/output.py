@@ -31,8 +31,7 @@ class CommandResult:
 
 def print_result(answer: CommandResult, *, as_json: bool) -> None:
     """Write a result to standard output."""
-    from manyhands._internal.reports.json import render_json
-    from manyhands._internal.reports.terminal import render_text
+    from manyhands._internal.reports.terminal import render_json, render_text
 
     if answer.document is None:
         return

@@ -30,7 +30,7 @@ from manyhands.engine.tape.follow import interception, support
 from manyhands.engine.tape.follow.attachment import is_compiled_in_place
 from manyhands.engine.tape.follow.follower import Follower
 from manyhands.engine.tape.follow.single_calls.products import GradientLookup, LargeProducts, list_large_weights
-from manyhands.engine.tape.follow.states import Scope
+from manyhands.engine.tape.follow.step import Scope
 from manyhands.engine.tape.policy.backoff import Backoff
 
 #: The parameters of a block. A larger module spends its time in products, and checking it would take much memory.

@@ -32,7 +32,7 @@ from manyhands.engine.chain.torch_functions import UnsupportedModel
 from manyhands.engine.cuda_graph_checks import find_forward_problem, find_model_problem, preserve_model_and_rng
 from manyhands.engine.engine import Engine, ForwardWithLoss, Program
 from manyhands.errors import ManyhandsError
-from manyhands.tasks.models.loss_terms import LossTerms, UserLoss, get_model_loss
+from manyhands.tasks.models.losses import LossTerms, UserLoss, get_model_loss
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class CudaGraphEngine(Engine):
         return find_model_problem(model)
 
     def find_obstacle_on_device(self, device: str, model: nn.Module, loss: Any, inputs: Any, target: Any) -> str:
-        """Return why the model cannot be captured, or an empty string, also checking a trial forward pass. That pass
+        """Return why the model cannot be captured, or an empty string, also checking a sample forward pass. That pass
         runs on the model's current device, so that the launcher occupies no GPU.
         """
         model_device = next(model.parameters()).device

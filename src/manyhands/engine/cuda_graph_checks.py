@@ -27,7 +27,7 @@ from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands.engine.engine import ForwardWithLoss
 from manyhands.engine.operators.common.user_code import find_user_method
 from manyhands.tasks.data.loaders import random_state
-from manyhands.tasks.models.loss_terms import UserLoss
+from manyhands.tasks.models.losses import UserLoss
 
 #: Functions that give a tensor's values to the host, or whose result's shape depends on the values.
 _HOST_READ_FUNCTIONS = frozenset({

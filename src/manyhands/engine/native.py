@@ -12,33 +12,48 @@ that cannot be recorded, single layers are native (`patches.layers`).
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import weakref
 from collections.abc import Sequence
-from typing import Any, ClassVar
+from dataclasses import dataclass
+from typing import Any, ClassVar, Self
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 
+from manyhands._internal.comparison import is_close
 from manyhands.engine.blocks import NativeBlocks, has_compiled_module, stop_blocks
-from manyhands.engine.chain.evaluation import EVAL_CHUNK_SIZE, NativeEvaluator
-from manyhands.engine.chain.loss import NativeLoss, list_loss_modules, lower_loss
-from manyhands.engine.chain.lowering import LoweredModel, has_gradient_hooks, lower_model
+from manyhands.engine.chain.lowering import (
+    LoweredModel,
+    check_modules,
+    estimate_chain_gain,
+    has_gradient_hooks,
+    lower_model,
+)
 from manyhands.engine.chain.snapshot import ModuleSnapshot
-from manyhands.engine.chain.speedup import estimate_chain_gain
 from manyhands.engine.chain.torch_functions import UnsupportedModel
 from manyhands.engine.engine import Engine, InformationalReason, Program
 from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.bindings.chain import NativeChain, draw_dropout, make_pointer_array
-from manyhands.engine.operators.bindings.chain_layers import BatchNormLayer, ChainLayer, DropoutLayer
-from manyhands.engine.patches.layers import use_native_layers
-from manyhands.engine.patches.stage_layers import stop_stage_layers
+from manyhands.engine.operators.bindings.chain import (
+    CROSS_ENTROPY,
+    SQUARED_ERROR,
+    BatchNormLayer,
+    ChainLayer,
+    DropoutLayer,
+    NativeChain,
+    draw_dropout,
+    make_pointer_array,
+)
+from manyhands.engine.patches.layers import stop_stage_layers, use_native_layers
 from manyhands.engine.tape.follow import support
 from manyhands.engine.tape.follow.follower import Follower
 from manyhands.engine.tape.follow.single_calls.products import find_unhooked_gradient
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.replay.gradients import GradientBuffers
+from manyhands.tasks.models.losses import CrossEntropy, SquaredError, TorchSumLoss
 from manyhands.tasks.models.pretrained import is_pretrained
 
 log = logging.getLogger(__name__)
@@ -50,6 +65,8 @@ LARGE_MODEL_B = 2**28
 
 #: For each started model, what `stop_native_engine` undoes.
 _CLEANUPS: weakref.WeakKeyDictionary[nn.Module, contextlib.ExitStack] = weakref.WeakKeyDictionary()
+#: Samples that go through the layers together; all their activations are in memory at once.
+EVAL_CHUNK_SIZE = 64
 
 
 class NativeEngine(Engine):
@@ -200,3 +217,130 @@ class NativeStep:
         fits = shape == self._shape and inputs.dtype is torch.float32 and inputs.is_cpu and target.is_cpu
         fits = fits and samples >= self._min_samples and self._is_faster(samples)
         return self._chain is not None and fits and self._rule.supports_target(target, samples, self._outputs)
+
+
+@dataclass(frozen=True)
+class NativeLoss:
+    """A loss function for the native library: the sum or mean of the per-sample losses, times ``factor``.
+
+    - ``per_output``: the mean is over outputs as well as over samples.
+    - ``classes``: targets may be class numbers.
+    """
+
+    kind: int
+    classes: bool
+    mean: bool = True
+    per_output: bool = False
+    factor: float = 1.0
+
+    def weight(self, samples: int, outputs: int) -> float:
+        """Return the factor that turns the native library's sum of per-sample losses into the batch's loss."""
+        return self.factor / (samples * (outputs if self.per_output else 1)) if self.mean else self.factor
+
+    def supports_target(self, target: Tensor, samples: int, outputs: int) -> bool:
+        """Return whether the native library interprets this target tensor in the same way as torch."""
+        if target.dtype is torch.int64:
+            return self.classes and target.shape == (samples,)
+        numbers = target.dtype is torch.float32 and self.kind == SQUARED_ERROR
+        return numbers and target.shape == (samples, outputs)
+
+
+def lower_loss(loss: Any, *, logarithms: bool) -> NativeLoss:
+    """Translate a loss function into a `NativeLoss`, or raise `UnsupportedModel`. ``logarithms`` says that the model
+    outputs log probabilities.
+    """
+    kind = type(loss)
+    if kind is CrossEntropy and loss == CrossEntropy():
+        return NativeLoss(CROSS_ENTROPY, classes=True)
+    is_sum = kind is TorchSumLoss
+    torch_loss = loss.loss if is_sum else loss
+    if isinstance(torch_loss, nn.Module):
+        check_modules(torch_loss)
+    if torch_loss is F.cross_entropy or (type(torch_loss) is nn.CrossEntropyLoss and _is_unweighted(torch_loss)):
+        return NativeLoss(CROSS_ENTROPY, classes=True, mean=not is_sum)
+    if logarithms and (torch_loss is F.nll_loss or (type(torch_loss) is nn.NLLLoss and _is_unweighted(torch_loss))):
+        return NativeLoss(CROSS_ENTROPY, classes=True, mean=not is_sum)
+    if kind is SquaredError and not logarithms:
+        return NativeLoss(SQUARED_ERROR, classes=True, mean=False, factor=0.5)
+    if (torch_loss is F.mse_loss or type(torch_loss) is nn.MSELoss) and not logarithms:
+        return NativeLoss(SQUARED_ERROR, classes=False, mean=not is_sum, per_output=True)
+    raise UnsupportedModel(f"the loss {getattr(loss, '__name__', kind.__name__)} has no native version")
+
+
+def list_loss_modules(loss: Any) -> list[nn.Module]:
+    """Return the `nn.Module` objects that make up a natively supported loss; empty if it is a plain function."""
+    torch_loss = loss.loss if type(loss) is TorchSumLoss else loss
+    return list(torch_loss.modules()) if isinstance(torch_loss, nn.Module) else []
+
+
+def _is_unweighted(loss: Any) -> bool:
+    """Return whether the loss has no weights and no smoothing.
+
+    Ignored labels lie outside the classes; torch computes batches that have some.
+    """
+    return loss.weight is None and getattr(loss, "label_smoothing", 0.0) == 0.0 and loss.ignore_index < 0
+
+
+class NativeEvaluator(nn.Module):
+    """A module that wraps a model and computes its evaluation passes with native layers where possible.
+
+    The first batch returns the model's own outputs, and the chain is used only if it matches them and the model is
+    unchanged. Models with batch normalization get no chain, because that uses other statistics in evaluations than
+    in training.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.model = model
+        #: If set, it follows the evaluations that no chain takes.
+        self.blocks: NativeBlocks | None = None
+        self._chain: NativeChain | None = None
+        self._snapshot = ModuleSnapshot(())
+        self._is_verified = False
+        self._shape: tuple[int, ...] = ()
+        self._outputs: tuple[int, ...] = ()
+        self._logarithms = False
+
+    def prepare(self, lowered: LoweredModel, shape: tuple[int, ...]) -> None:
+        """Build the native layers from the translated model and sample shape, known after the first training batch."""
+        self._shape = shape
+        self._outputs = lowered.outputs
+        self._logarithms = lowered.logarithms
+        layers = [layer for layer in lowered.layers if not isinstance(layer, DropoutLayer)]
+        if layers and not any(isinstance(layer, BatchNormLayer) for layer in layers):
+            self._chain = NativeChain(layers, lowered.shape, trains=False)
+            self._snapshot = ModuleSnapshot(self.model.modules(), training=False)
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode, which ends an evaluation."""
+        if self.blocks is not None:
+            self.blocks.end_evaluation()
+        return super().train(mode)
+
+    def forward(self, inputs: Any, *more: Any) -> Any:
+        if self.training or torch.is_grad_enabled():
+            return self.model(inputs, *more)
+        chain = self._chain
+        if chain is None or more or not self._supports_inputs(inputs) or not self._snapshot.is_current():
+            call = functools.partial(self.model, inputs, *more)
+            return call() if self.blocks is None else self.blocks.run(self.model, call, inputs)
+        outputs = self._compute_outputs(chain, inputs.contiguous())
+        if self._is_verified:
+            return outputs
+        expected = self.model(inputs)
+        self._is_verified = type(expected) is Tensor and is_close(outputs, expected)
+        if not self._is_verified:
+            self._chain = None
+        return expected
+
+    def _supports_inputs(self, inputs: Any) -> bool:
+        plain = type(inputs) is Tensor and inputs.dtype is torch.float32 and inputs.is_cpu
+        return plain and tuple(inputs.shape[1:]) == self._shape and len(inputs) > 0
+
+    def _compute_outputs(self, chain: NativeChain, inputs: Tensor) -> Tensor:
+        outputs = inputs.new_empty(len(inputs), *self._outputs)
+        for group, outputs_of_group in zip(
+            torch.split(inputs, EVAL_CHUNK_SIZE), torch.split(outputs, EVAL_CHUNK_SIZE), strict=True
+        ):
+            chain.forward(group, outputs_of_group)
+        return F.log_softmax(outputs, 1) if self._logarithms else outputs

@@ -26,7 +26,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.modules import BatchNormBase
 from manyhands.communication.communicator import Communicator
 from manyhands.engine.tape import Reason
 from manyhands.errors import BadInput

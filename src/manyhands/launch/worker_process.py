@@ -22,6 +22,8 @@ from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from manyhands._internal.host import placement, system
 from manyhands._internal.host.process_memory import Allocator, tune_allocator
 from manyhands._internal.registry import import_object
@@ -46,6 +48,7 @@ from manyhands.launch.transfer.messages import decode, encode, message_type
 
 #: Exit status of a worker whose launcher is gone.
 ORPHAN_EXIT_CODE = 71
+SUM_RANKS = f"{__name__}:sum_ranks"
 
 
 @dataclass
@@ -219,3 +222,12 @@ def connect_mpi_rank(folder: str) -> tuple[WorkerSetup, Connection]:
     connection.send_bytes(encode(WorkerHello(rank, os.getpid())))
     setup: WorkerSetup = decode((path / "setup").read_bytes())
     return replace(setup, rank=rank, size=size), connection
+
+
+def sum_ranks(member: WorkerContext) -> float:
+    """All-reduce ``rank + 1`` over the worker group and return the sum, as a test that communication works."""
+    comm = member.comm
+    device = "cpu" if "cpu" in get_transport(comm.transport).devices else f"cuda:{comm.rank}"
+    x = torch.full((1000,), comm.rank + 1.0, device=device)
+    comm.all_reduce(x).wait()
+    return float(x[-1])

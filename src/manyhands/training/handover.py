@@ -16,7 +16,7 @@ import torch
 from manyhands._internal.host import process_memory
 from manyhands.communication.compression.common.meter import CompressionMeter
 from manyhands.launch.interruption import UNREACHABLE_STEP
-from manyhands.launch.transfer import object_migration
+from manyhands.launch.transfer import object_transfer
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.training.json_collectives import broadcast_value, gather
 from manyhands.training.logging.run_log import MetricsLog
@@ -36,8 +36,8 @@ def hand_over(
     if run.comm.rank == 0:
         obstacle = run.checkpoints.write_error or ("the run is about to end." if run.finished else "")
         try:
-            callbacks = object_migration.pack(run.callbacks, _get_shared_objects(run))
-            object_migration.unpack(callbacks, _get_shared_objects(run))
+            callbacks = object_transfer.pack(run.callbacks, _get_shared_objects(run))
+            object_transfer.unpack(callbacks, _get_shared_objects(run))
         except Exception as e:  # whatever the user's objects raise
             obstacle = (
                 f"the run's callbacks cannot be sent to a new process ({type(e).__name__}: {e}). Leave open files, "
@@ -58,7 +58,7 @@ def take_over(run: RunState, member: WorkerContext, metrics: MetricsLog) -> None
     handover = run.options.handover
     if handover is None or run.comm.rank != 0:
         return
-    run.callbacks = object_migration.unpack(handover.callbacks, _get_shared_objects(run))
+    run.callbacks = object_transfer.unpack(handover.callbacks, _get_shared_objects(run))
     grown = run.comm.size > len(handover.workers)
     metrics.event("worker_joined" if grown else "join_failed", step=run.progress.cursor.step, workers=run.comm.size)
     member.report(TAKEN_OVER)

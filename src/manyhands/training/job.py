@@ -14,21 +14,20 @@ from manyhands.communication import get_transport
 from manyhands.engine.acceleration import yield_to_worker
 from manyhands.engine.native import stop_native_engine
 from manyhands.errors import BadInput
-from manyhands.launch.hosts.events import notify_supervisor
-from manyhands.launch.hosts.restart import list_restart_events
+from manyhands.launch.hosts.events import list_restart_events, notify_supervisor
 from manyhands.launch.transfer.messages import message_type
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.parallel.replica.precision import use_matmul_precision
+from manyhands.parallel.replica.passes import use_matmul_precision
 from manyhands.parallel.strategies.parameter_server.server import run_servers
 from manyhands.training import handover
 from manyhands.training.callbacks import CallbackRunner
 from manyhands.training.checkpoints.host_folders import HostFolders
 from manyhands.training.checkpoints.save_and_resume import copy_logs, save_plan
-from manyhands.training.large_model import is_memory_tight
 from manyhands.training.logging.quiet import suppress_warnings
 from manyhands.training.logging.run_log import MetricsLog, Sink
 from manyhands.training.logging.trackers import create_tracker_sinks
 from manyhands.training.loop import TrainingLoop
+from manyhands.training.partitioning import is_memory_tight
 from manyhands.training.plan import ResolvedPlan
 from manyhands.training.results import RunHandover, RunOutcome
 from manyhands.training.run import RunOptions, RunState

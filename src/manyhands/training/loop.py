@@ -24,7 +24,7 @@ from manyhands.training import handover
 from manyhands.training.callbacks import compute_stop_check_interval
 from manyhands.training.checkpoints.interval import CheckpointTimer
 from manyhands.training.checkpoints.save_and_resume import find_newest_checkpoint, save
-from manyhands.training.gpu.deferred_losses import create_backlog
+from manyhands.training.gpu import create_backlog
 from manyhands.training.json_collectives import broadcast_numbers
 from manyhands.training.logging.progress import Progress
 from manyhands.training.logging.run_log import MetricsLog

@@ -15,8 +15,7 @@ from typing import Any
 
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput
-from manyhands.launch.hosts.events import notify_supervisor
-from manyhands.launch.hosts.restart import read_attempt
+from manyhands.launch.hosts.events import notify_supervisor, read_attempt
 from manyhands.training.plan import Plan, PlanEnvironment, PlanResolution, parse_strategy, resolve
 from manyhands.training.plan.placement import get_requested_transport
 from manyhands.training.plan.shares import EQUAL_SHARES, parse_proportions

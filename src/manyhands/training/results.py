@@ -78,4 +78,4 @@ class RunHandover:
 
     step: int
     workers: list[WorkerTotals]
-    callbacks: Any  # packed by `object_migration`
+    callbacks: Any  # packed by `object_transfer`

@@ -16,7 +16,7 @@ from manyhands.parallel.interfaces import Worker
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.parallel.strategies.common.buffers import synchronize_buffers
 from manyhands.tasks.data import Splits
-from manyhands.tasks.models.loss_terms import LossTerms
+from manyhands.tasks.models.losses import LossTerms
 from manyhands.training.attribute_changes import AttributeTracker
 from manyhands.training.callbacks import CallbackRunner, get_evaluation_metrics
 from manyhands.training.checkpoints.byte_stream import GatherFn, gather_in_chunks
@@ -61,7 +61,7 @@ class RunOptions:
     short_s: float | None = None  # end when steps have been timed for this long (`training.short_run`)
     warned: bool = False  # the launcher has warned that there is no accuracy to reach
     handover: RunHandover | None = None  # from the previous worker group, if a worker has joined (`training.handover`)
-    in_parts: bool = False  # no process is to hold the whole model (`training.large_model`)
+    in_parts: bool = False  # no process is to hold the whole model (`training.partitioning`)
     fetched: ResumePoint | None = None  # this rank's copy of the checkpoint to resume, if hosts have their own folders
     digests: dict[str, str] | None = None  # of the attributes of the model that receives the result, if there is one
 

@@ -21,7 +21,7 @@ from manyhands.tasks import data as data_sets
 from manyhands.tasks import models
 from manyhands.tasks.data import Splits
 from manyhands.tasks.data.loaders.data_loader import LoaderDataset
-from manyhands.tasks.data.loaders.prefetch import can_fetch
+from manyhands.tasks.data.loaders.processes import can_fetch
 from manyhands.tasks.data.loaders.random_state import (
     GENERATOR_LOCK,
     borrow_python_and_numpy,
@@ -38,8 +38,7 @@ from manyhands.tasks.models.deferred.tensor import build_deferred
 from manyhands.tasks.models.factory import adapt_to_data, copy_to_meta, has_parameter_values
 from manyhands.tasks.models.labeled_logits import LabeledLogits
 from manyhands.tasks.models.loss_counts import observe_label_rule
-from manyhands.tasks.models.pretrained import attach_sample, list_base_parameters
-from manyhands.tasks.models.pretrained.recomputation import recompute_layers
+from manyhands.tasks.models.pretrained import attach_sample, list_base_parameters, recompute_layers
 from manyhands.tasks.optim import optimizers, schedules
 from manyhands.training.attribute_changes import AttributeTracker
 from manyhands.training.checkpoints.compatibility import TensorSignature
@@ -49,12 +48,11 @@ from manyhands.training.checkpoints.save_and_resume import resume
 from manyhands.training.evaluation.evaluator import to_device
 from manyhands.training.evaluation.weight_average import WeightAverage
 from manyhands.training.json_collectives import broadcast_value
-from manyhands.training.large_model import build_on_all_ranks, map_stored_names
-from manyhands.training.partitioning import partition_model
+from manyhands.training.partitioning import build_on_all_ranks, map_stored_names, partition_model
 from manyhands.training.plan import ResolvedPlan
-from manyhands.training.plan.batch_norm import WORKER_STATISTICS
 from manyhands.training.plan.partitioning import build_cut
 from manyhands.training.plan.shares import EQUAL_SHARES, parse_proportions
+from manyhands.training.plan.validation import WORKER_STATISTICS
 from manyhands.training.run import (
     Membership,
     RunningLoss,
@@ -66,10 +64,8 @@ from manyhands.training.run import (
     get_replica_group,
 )
 from manyhands.training.sampling import batchnorm_min_batch
-from manyhands.training.sampling.loader_sampler import LoaderSampler
 from manyhands.training.sampling.proportions import Proportions
-from manyhands.training.sampling.sampler import Sampler, derive_worker_seed
-from manyhands.training.sampling.stream_sampler import StreamSampler
+from manyhands.training.sampling.sampler import LoaderSampler, Sampler, StreamSampler, derive_worker_seed
 from manyhands.training.task import Task, format_spec
 
 

@@ -16,7 +16,7 @@ from manyhands._internal.host import process_memory
 from manyhands.parallel.interfaces import Measurement, Spread
 from manyhands.parallel.partitions.pipeline.scheduling import gpipe, schedule
 from manyhands.parallel.replica.data_replica import DataReplica
-from manyhands.tasks.models.loss_terms import LossTerms, merge_term_sums
+from manyhands.tasks.models.losses import LossTerms, merge_term_sums
 from manyhands.training import handover
 from manyhands.training.checkpoints.final_weights import write_final_weights
 from manyhands.training.checkpoints.save_and_resume import describe_missing_folder
@@ -24,11 +24,11 @@ from manyhands.training.checkpoints.whole_model import gather_attributes, gather
 from manyhands.training.evaluation.best import EMA_SUFFIX
 from manyhands.training.evaluation.evaluator import (
     NO_CLASSES_REASON,
+    MetricAccumulator,
     choose_chunk_size,
     evaluate,
     format_unreachable_target,
 )
-from manyhands.training.evaluation.metric_sums import MetricAccumulator
 from manyhands.training.json_collectives import broadcast_value, gather
 from manyhands.training.logging.run_log import MetricsLog, read_summary
 from manyhands.training.plan.defaults import omit_defaults, parse_defaults

@@ -13,7 +13,7 @@ import torch
 
 from manyhands._internal import cuda_requests
 from manyhands.engine.autostart.startup import sitecustomize
-from manyhands.engine.cuda_as_cpu.table import TABLE
+from manyhands.engine.cuda_as_cpu.translations import TABLE
 
 ROOT = Path(__file__).parents[3]
 pytestmark = pytest.mark.timeout(300)

@@ -2,14 +2,14 @@
 
 import pytest
 
-from manyhands.engine.operators.tuning import benchmark, deadline
-from manyhands.engine.operators.tuning.knapsack import AlgorithmCost
+from manyhands.engine.operators.tuning import deadline, selection
+from manyhands.engine.operators.tuning.selection import AlgorithmCost
 
 
 @pytest.fixture
 def cache(tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)
-    monkeypatch.setattr(benchmark, "MAX_ROUNDS", 1)
+    monkeypatch.setattr(selection, "MAX_ROUNDS", 1)
     monkeypatch.setattr(deadline, "MAX_CONFIRMATION_RUNS", 50)
     return tmp_path / "operators"
 
@@ -22,5 +22,5 @@ def costs(cache, monkeypatch):
     def measure(call):
         return {name: table[name] for name in ("torch", *call.workspaces())}
 
-    monkeypatch.setattr(benchmark, "measure", measure)
+    monkeypatch.setattr(selection, "measure", measure)
     return table

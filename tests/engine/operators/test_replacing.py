@@ -18,7 +18,7 @@ from manyhands.engine.operators.common.layer_calls import LayerCall
 from manyhands.engine.operators.operator import Operator
 from manyhands.engine.patches.layers import use_native_layers
 from manyhands.engine.tape.follow import support
-from manyhands.engine.tape.follow.single_calls import table
+from manyhands.engine.tape.follow.single_calls import dispatch
 from manyhands.errors import BadInput
 from tests.engine.operators.models import Residual, RowReader, images
 from tests.scripts.user_loop.running import count_native_nodes
@@ -109,8 +109,8 @@ def train_model(model, **plan):
 def taken(monkeypatch):
     """For each call of a layer outside a recorded step, whether the native engine gave it to an operator."""
     torch.manual_seed(0)
-    answers, takes = [], table.choose
-    monkeypatch.setattr(table, "choose", lambda *args: answers.append(takes(*args)) or answers[-1])
+    answers, takes = [], dispatch.choose
+    monkeypatch.setattr(dispatch, "choose", lambda *args: answers.append(takes(*args)) or answers[-1])
     return answers
 
 
@@ -193,8 +193,8 @@ def test_right_outputs_with_wrong_gradients_do_not_agree(monkeypatch):
 
 
 def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):
-    monkeypatch.setattr(table, "_verdicts", {})
-    monkeypatch.setattr(table, "_matches_torch", lambda *_: False)
+    monkeypatch.setattr(dispatch, "_verdicts", {})
+    monkeypatch.setattr(dispatch, "_matches_torch", lambda *_: False)
     with use_native_layers(model := RowReader()):
         assert count_native_nodes(model(images())) == 0
 

@@ -16,9 +16,9 @@ from manyhands._internal.quantity import parse_quantity
 from manyhands.cli import main
 from manyhands.engine.operators.bindings import library
 from manyhands.engine.operators.common.layer_calls import LayerCall
-from manyhands.engine.operators.tuning import benchmark, deadline, knapsack
-from manyhands.engine.operators.tuning import cache as stored
-from manyhands.engine.operators.tuning.knapsack import AlgorithmCost
+from manyhands.engine.operators.tuning import deadline, selection
+from manyhands.engine.operators.tuning import selection as stored
+from manyhands.engine.operators.tuning.selection import AlgorithmCost
 from manyhands.errors import BadInput
 from tests.engine.operators.models import Residual, images
 
@@ -39,8 +39,8 @@ def test_the_choice_is_the_best_of_all_that_fit(layers, spare):
     def total(names):
         return AlgorithmCost(*map(sum, zip(*(layer[n] for layer, n in zip(layers, names, strict=True)), strict=True)))
 
-    limit = knapsack.compute_min_workspace_B(layers) + spare
-    chosen = total(knapsack.solve(layers, limit))
+    limit = selection.compute_min_workspace_B(layers) + spare
+    chosen = total(selection.solve(layers, limit))
     assert chosen.workspace_B <= limit
     assert chosen.seconds == min(c.seconds for c in map(total, itertools.product(*layers)) if c.workspace_B <= limit)
 
@@ -154,7 +154,7 @@ def test_an_algorithm_with_wrong_results_is_left_out(cache, monkeypatch):
 
 
 def test_torchs_workspace_is_what_it_holds_beside_its_results():
-    assert benchmark.measure_temporary_B(lambda: torch.ones(1000).exp()) == 4000
+    assert selection.measure_temporary_B(lambda: torch.ones(1000).exp()) == 4000
 
 
 @pytest.mark.parametrize(

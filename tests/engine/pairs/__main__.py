@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch._dynamo.convert_frame import register_bytecode_hook
 
 import manyhands as mh
-from manyhands.engine.cuda_as_cpu.table import translate_cuda
+from manyhands.engine.cuda_as_cpu.translations import translate_cuda
 from manyhands.engine.operators import half_precision
 from manyhands.engine.patches import compilation, widening
 from manyhands.engine.tape.ir import functions
@@ -103,7 +103,7 @@ class AcceleratedLoop(Loop):
 
     def run_step(self):
         is_due = self.options.get("compile") == "handed over" and self.step >= LATE
-        with mock.patch.object(compilation, "MAX_VAIN_STEPS", 0 if is_due else 1000):
+        with mock.patch.object(compilation, "MAX_MISSES", 0 if is_due else 1000):
             super().run_step()
 
 

@@ -10,8 +10,8 @@ import torch
 
 from manyhands.engine.operators.bindings import library
 from manyhands.engine.tape.compile.arena import Arena
+from manyhands.engine.tape.compile.executable import NativeProgram
 from manyhands.engine.tape.compile.passes import optimize
-from manyhands.engine.tape.compile.program import NativeProgram
 from manyhands.engine.tape.ir.instructions import flatten, get_buffers
 from manyhands.engine.tape.lower import rules
 from manyhands.engine.tape.lower.attention_fusion import fuse_attention

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engine.tape.match.numbers import takes_tensors
+from manyhands.engine.tape.match.arguments import takes_tensors
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.policy import decisions, loops
 from tests.engine.tape.databases import without_budget, without_periodic_checks

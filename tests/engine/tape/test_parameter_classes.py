@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands._internal.plain_types import is_parameter_type
+from manyhands._internal.tensor_trees import is_parameter_type
 from tests.engine.tape.programs import needs_library
 
 pytestmark = needs_library

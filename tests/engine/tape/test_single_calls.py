@@ -9,7 +9,7 @@ from torch.nn import functional as F
 
 from manyhands.engine.tape.compile.executable import run_kernel
 from manyhands.engine.tape.defer.costs import FLOP_S
-from manyhands.engine.tape.follow.single_calls import large_inputs, table
+from manyhands.engine.tape.follow.single_calls import dispatch, large_inputs
 from tests.engine.tape.programs import needs_library
 from tests.engine.tape.test_accelerate import assert_as_torch
 
@@ -17,7 +17,7 @@ pytestmark = needs_library
 
 
 def compute_alone(*call):
-    return (native := table.choose(*call)) and native.run()
+    return (native := dispatch.choose(*call)) and native.run()
 
 
 def draw_sparse(*shape):
@@ -69,7 +69,7 @@ def test_a_product_has_second_derivatives_and_notices_an_edit():
 )
 def test_a_product_saves_time_only_beyond_the_cost_of_its_search(columns, has_backward, saved_columns):
     x, weight = draw_sparse(600, 500), torch.ones(columns, 500, requires_grad=has_backward)
-    saving_s = table.choose(F.linear, (x, weight), {}).saved_s
+    saving_s = dispatch.choose(F.linear, (x, weight), {}).saved_s
     assert saving_s == pytest.approx(2 * 600 * 500 * saved_columns * FLOP_S)
 
 
@@ -104,7 +104,7 @@ def test_a_network_on_a_whole_graph_trains_as_in_torch(monkeypatch):
         return nn.Sequential(nn.Dropout(), nn.Linear(900, 16), nn.Tanh(), nn.Linear(16, 5))
 
     features, kernels = draw_sparse(2000, 900), []
-    monkeypatch.setattr(table, "_verdicts", {})
+    monkeypatch.setattr(dispatch, "_verdicts", {})
     monkeypatch.setattr(large_inputs, "run_kernel", lambda name, *args: kernels.append(name) or run_kernel(name, *args))
     report = assert_as_torch(compute, build=build)
     assert (report.native_steps, kernels.count("sparse_transposed_product")) == (9, 9 + 1)  # with its check

@@ -14,8 +14,7 @@ from hypothesis import given, seed
 from hypothesis import strategies as st
 
 from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.table_printer import format_table
-from manyhands.engine.operators.bindings.table_verifier import InvalidTable
+from manyhands.engine.operators.bindings.table_verifier import InvalidTable, format_table
 from tests.engine.tape.programs import needs_library
 
 pytestmark = needs_library

@@ -8,7 +8,7 @@ import pytest
 
 from manyhands._internal.reports.csv import format_csv
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.research.studies.export import export, flatten_rows
+from manyhands.research.studies.store import export, flatten_rows
 from tests.research.studies.fake_report import rows_of
 from tests.research.studies.fakes import cell, row
 

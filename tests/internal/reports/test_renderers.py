@@ -23,9 +23,8 @@ from manyhands._internal.reports.document import (
     Verdict,
 )
 from manyhands._internal.reports.html import PageFrame, render_page
-from manyhands._internal.reports.json import render_json
 from manyhands._internal.reports.table import Table
-from manyhands._internal.reports.terminal import render_text
+from manyhands._internal.reports.terminal import render_json, render_text
 
 TEXT = "<b>[red]{{ 7 * 7 }}&"
 #: Each block, and how many of its strings are `TEXT` on a page.

@@ -20,12 +20,11 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
-from manyhands.communication.gradients import exchange, rows
+from manyhands.communication.gradients import exchange
 from manyhands.communication.transports.gloo.surviving import SurvivingCommunicator
-from manyhands.communication.transports.torch_distributed.store_socket import confine_store
-from manyhands.launch.hosts.events import NOTICE_VARIABLE
+from manyhands.communication.transports.torch_distributed.rendezvous import confine_store
+from manyhands.launch.hosts.events import NOTICE_VARIABLE, AttemptContext
 from manyhands.launch.hosts.files.barrier import AGENT_VARIABLE
-from manyhands.launch.hosts.restart import AttemptContext
 from manyhands.scripts.user_loop.join import script_context
 
 WORKERS, SAMPLES, BATCH_SIZE, EPOCHS = 4, 48, 12, 4
@@ -136,7 +135,7 @@ def main(variant, top, cases):
     torch.set_num_threads(1)
     make_task(variant)
     if variant == "buckets":  # so that ranks die inside the backward pass, and between a table's flags and its rows
-        exchange.MIN_BUCKET_B = rows.MIN_TABLE_B = 1
+        exchange.MIN_BUCKET_B = exchange.MIN_TABLE_B = 1
     for module in ("scripts.user_loop.join", "scripts.user_loop.worker", "engine.native"):  # not in each forked rank
         importlib.import_module(f"manyhands.{module}")
     gc.freeze()

@@ -10,9 +10,8 @@ from typing import NamedTuple
 
 from manyhands.errors import CommunicationError
 from manyhands.launch.hosts.attempt import AttemptResult
-from manyhands.launch.hosts.events import RankNotice
+from manyhands.launch.hosts.events import ATTEMPT_VARIABLE, AttemptContext, RankNotice
 from manyhands.launch.hosts.recovery import run_with_recovery
-from manyhands.launch.hosts.restart import ATTEMPT_VARIABLE, AttemptContext
 from manyhands.launch.hosts.spec import HostSpec
 from manyhands.launch.hosts.supervisor import HostJob
 

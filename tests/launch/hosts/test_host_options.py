@@ -141,7 +141,7 @@ def test_a_sent_folder_lacks_only_the_files_of_tools_and_what_a_warning_names(ca
 
 
 def test_folders_that_all_link_to_each_other_are_sent_under_their_own_names(caplog, monkeypatch):
-    monkeypatch.setattr("manyhands.cli.hosts.folders.MAX_PATHS_PER_FOLDER", 2)
+    monkeypatch.setattr("manyhands.cli.hosts.job.MAX_PATHS_PER_FOLDER", 2)
     write_files(files := {f"data/{number}/file": "" for number in range(12)})
     for first, second in itertools.permutations(range(12), 2):
         Path(f"data/{first}/to-{second}").symlink_to(f"../{second}")

@@ -8,8 +8,7 @@ import pytest
 import torch
 
 from manyhands.cli.hosts import rank as entry
-from manyhands.launch.hosts.events import NOTICE_VARIABLE
-from manyhands.launch.hosts.restart import ATTEMPT_VARIABLE, AttemptContext
+from manyhands.launch.hosts.events import ATTEMPT_VARIABLE, NOTICE_VARIABLE, AttemptContext
 from manyhands.tasks.data.loaders import random_state
 
 

@@ -11,7 +11,7 @@ import manyhands as mh
 from manyhands._internal.torch_compat.modules import call_override
 from manyhands.engine.operators.bindings import library
 from manyhands.engine.operators.operator import Operator
-from manyhands.engine.tape.follow.single_calls import table
+from manyhands.engine.tape.follow.single_calls import dispatch
 from manyhands.errors import InvalidPlan
 from manyhands.parallel.partitions.pipeline.splitting import sequential
 from manyhands.tasks.models.architectures.cnn import cnn
@@ -112,8 +112,8 @@ def test_every_schedule_matches_one_eager_process(reference, regions, schedule, 
 def test_a_split_backward_pass_has_native_layers(monkeypatch, recompute):
     torch.manual_seed(0)
     model = nn.Sequential(RowReader(), nn.Linear(10, 10))
-    calls, choose = [], table.choose
-    monkeypatch.setattr(table, "choose", lambda *args: calls.append(call := choose(*args)) or call)
+    calls, choose = [], dispatch.choose
+    monkeypatch.setattr(dispatch, "choose", lambda *args: calls.append(call := choose(*args)) or call)
     result = train(model, pipeline="zero_bubble(cut='1')", recompute=recompute)
     assert sum(call is not None for call in calls) >= STEPS * MICRO_BATCHES
     assert_same_training(result, train_reference(model))

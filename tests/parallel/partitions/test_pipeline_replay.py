@@ -22,7 +22,7 @@ from manyhands.parallel.partitions.pipeline.splitting.replay import build_replay
 from manyhands.parallel.partitions.pipeline.splitting.replay_layout import ReplayPlanner
 from manyhands.parallel.strategies.synchronous import Synchronous
 from manyhands.tasks import data as data_sets
-from manyhands.tasks.models.multiple_inputs import unpack_inputs
+from manyhands.tasks.models.hooks import unpack_inputs
 
 VOCABULARY, WIDTH, BATCH_SIZE = 23, 8, 8
 LEARNING_RATE = 0.1

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from torch import nn
 
 from manyhands.errors import BadInput, UnknownName
-from manyhands.parallel.partitions.pipeline.splitting.balance import balance_stages
 from manyhands.parallel.partitions.pipeline.splitting.replay import build_replay_stages
 from manyhands.parallel.partitions.pipeline.splitting.replay_layout import ReplayPlanner
 from manyhands.parallel.partitions.pipeline.splitting.sequential import (
@@ -17,6 +16,7 @@ from manyhands.parallel.partitions.pipeline.splitting.sequential import (
     has_plain_stages,
     split_into_stages,
 )
+from manyhands.parallel.partitions.pipeline.splitting.stages import balance_stages
 from manyhands.tasks import models
 
 

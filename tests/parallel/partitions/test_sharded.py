@@ -22,7 +22,7 @@ from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.parallel.strategies.synchronous import Synchronous
 from manyhands.tasks.data.dataset import count_batch_rows
 from manyhands.tasks.models.factory import copy_to_meta
-from manyhands.tasks.models.multiple_inputs import unpack_inputs
+from manyhands.tasks.models.hooks import unpack_inputs
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints.whole_model import gather_state_dict
 from tests.engine.test_native_products import TOKENS, TiedModel

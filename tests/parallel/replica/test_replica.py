@@ -13,7 +13,7 @@ from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.parallel.interfaces import Batch
-from manyhands.parallel.replica import views
+from manyhands.parallel.replica import flat_model
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.parallel.strategies.synchronous import Synchronous
 
@@ -474,7 +474,7 @@ def test_collected_gradients_are_those_that_backward_adds_up():
     backward()
     expected = [torch.zeros_like(p) if p.grad is None else p.grad.to_dense() for p in parameters]
     grads = [(p, torch.ones_like(p)) for p in parameters]
-    with views.collect_gradients(grads):
+    with flat_model.collect_gradients(grads):
         backward()
     assert all(p.grad is view and torch.equal(view, x) for (p, view), x in zip(grads, expected, strict=True))
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 import manyhands as mh
 from manyhands.communication.compression import compressors, threshold
-from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.errors import NonFiniteLoss
 from tests.parallel.strategies.small_tasks import STEPS, TASKS, best_loss

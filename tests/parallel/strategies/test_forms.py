@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.communication.gradients import factors, rows
+from manyhands.communication.gradients import exchange, factors
 from manyhands.communication.topology import Mesh
 from manyhands.engine.operators.bindings import library
 from manyhands.errors import NonFiniteLoss
@@ -48,7 +48,7 @@ def train_three_ways(comm, compress, micro_batches):
     used, before_B = [], comm.counters.sent_B()
     options = {"compress": compress, "micro_batches": micro_batches}
     with pytest.MonkeyPatch.context() as patch:
-        for owner, f in (factors.FactorExchange, factors.FactorExchange._average), (rows, rows._average_rows):
+        for owner, f in (factors.FactorExchange, factors.FactorExchange._average), (exchange, exchange._average_rows):
             patch.setattr(owner, f.__name__, lambda *args, f=f: (used.append(f.__name__), f(*args))[1])
         model, worker = start(comm, **options)
         fit(worker, range(5))

@@ -18,8 +18,7 @@ from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.parallel.strategies.robust import aggregations
 from manyhands.parallel.strategies.robust.aggregation import parse_aggregation
 from manyhands.parallel.strategies.robust.krum import Krum, MultiKrum, compute_scores, compute_squared_distances
-from manyhands.parallel.strategies.robust.median import Median
-from manyhands.parallel.strategies.robust.ordering import MAX_TRANSPOSITION_VECTORS, sort_coordinates
+from manyhands.parallel.strategies.robust.median import MAX_TRANSPOSITION_VECTORS, Median, sort_coordinates
 from manyhands.parallel.strategies.robust.trimmed_mean import TrimmedMean
 from manyhands.parallel.strategies.synchronous import Synchronous
 from manyhands.tasks.models.losses import CrossEntropy

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 import manyhands as mh
 from manyhands.communication.communicator import Communicator
 from manyhands.parallel.interfaces import Batch, PlanContext
-from manyhands.parallel.strategies.common.lbfgs import (
+from manyhands.parallel.strategies.sandblaster import (
     LBFGSHistory,
+    Sandblaster,
+    WorkUnits,
     compute_coefficients,
     has_positive_curvature,
     run_two_loop_recursion,
 )
-from manyhands.parallel.strategies.common.work_units import WorkUnits
-from manyhands.parallel.strategies.sandblaster import Sandblaster
 from manyhands.testing import run_ranks
 from manyhands.training.plan import parse_strategy
 from tests.matrices import halved

@@ -13,7 +13,7 @@ from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss
 from manyhands.parallel.interfaces import Batch
 from manyhands.parallel.replica.data_replica import DataReplica
-from manyhands.parallel.strategies.common import fragments
+from manyhands.parallel.strategies import diloco
 from manyhands.planning.simulation.sized import run as sized_run
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint
@@ -138,7 +138,7 @@ def test_one_worker_of_local_with_overlap_is_the_plain_optimizer():
 @pytest.mark.parametrize("count", [1, 2, 3, 7])
 def test_fragments_have_every_tensor_once_and_in_order(count):
     shapes = [(100, 3), (), (0, 4), (5,), (40, 8), (8,)]
-    groups = fragments.split_shapes(shapes, count)
+    groups = diloco.split_shapes(shapes, count)
     assert len(groups) == count
     assert [shape for group in groups for shape in group] == [shape for shape in shapes if math.prod(shape)]
 

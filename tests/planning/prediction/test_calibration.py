@@ -21,16 +21,7 @@ from manyhands.errors import BadInput, UnknownName
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.planning.cluster import load, read, write
 from manyhands.planning.prediction import calibration
-from manyhands.planning.prediction.calibration import (
-    cache,
-    collectives,
-    host,
-    patterns,
-    probe,
-    procedure,
-    retries,
-    timestamps,
-)
+from manyhands.planning.prediction.calibration import cache, collectives, host, patterns, procedure, retries, timestamps
 from manyhands.planning.prediction.calibration.collectives import _pick_lower_median
 from manyhands.planning.prediction.calibration.knots import (
     MAX_KNOTS,
@@ -180,10 +171,10 @@ def make_attempt(seconds, noise=0.01, before=2.4e-7, after=2.4e-7, **more):
 
 
 def test_host_state_change_is_detected_but_drift_is_not():
-    assert probe.has_state_changed(0.24e-6, 0.89e-6)
-    assert probe.has_state_changed(0.89e-6, 0.24e-6)
-    assert not probe.has_state_changed(0.24e-6, 0.3e-6)
-    assert not probe.has_state_changed(None, 0.3e-6)
+    assert retries.has_state_changed(0.24e-6, 0.89e-6)
+    assert retries.has_state_changed(0.89e-6, 0.24e-6)
+    assert not retries.has_state_changed(0.24e-6, 0.3e-6)
+    assert not retries.has_state_changed(None, 0.3e-6)
 
 
 def test_stable_attempt_is_chosen():
@@ -283,7 +274,7 @@ def no_workers(monkeypatch):
         raise AssertionError("a worker was started")
 
     monkeypatch.setattr(procedure, "start_worker_group", started)
-    monkeypatch.setattr(probe, "start_worker_group", started)
+    monkeypatch.setattr(retries, "start_worker_group", started)
 
 
 @pytest.mark.usefixtures("no_workers")
@@ -343,13 +334,13 @@ def test_every_pattern_between_processes_gives_its_curves(on):
 
 
 def test_two_processes_pass_a_cache_line():
-    with probe.CacheLineProbe() as result:
+    with retries.CacheLineProbe() as result:
         seconds = [result.measure_latency_s() for _ in range(2)]
-    assert all(s is None or 1e-9 < s < probe.MAX_LATENCY_S for s in seconds)
+    assert all(s is None or 1e-9 < s < retries.MAX_LATENCY_S for s in seconds)
 
 
 def test_probe_returns_none_after_its_process_is_killed():
-    with probe.CacheLineProbe() as result:
+    with retries.CacheLineProbe() as result:
         os.kill(result._team.pids[1], signal.SIGKILL)
         assert result.measure_latency_s() is None
         assert result.measure_latency_s() is None

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 import manyhands as mh
 from manyhands.api.plans.resolve_plan import read_stored_choice
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput

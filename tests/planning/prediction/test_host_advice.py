@@ -21,8 +21,8 @@ from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.hosts import choice
 from manyhands.planning.prediction.hosts.advice import advise_on_hosts
 from manyhands.planning.prediction.profiles.profile import StepProfile
+from manyhands.planning.prediction.search.costs import MemoryFilter
 from manyhands.planning.prediction.search.findings import SearchState
-from manyhands.planning.prediction.search.memory_filter import MemoryFilter
 from manyhands.planning.prediction.step_time import predict_step
 from manyhands.training.plan import PlanEnvironment, resolve
 from tests.planning.prediction.clusters import make_hosts, make_link

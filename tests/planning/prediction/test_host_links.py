@@ -11,7 +11,7 @@ import manyhands as mh
 from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput
 from manyhands.planning.cluster.file import dumps, parse
-from manyhands.planning.prediction.hosts import links
+from manyhands.planning.prediction.hosts import measurement
 from manyhands.planning.simulation.costs import host_links
 from manyhands.planning.simulation.costs.buckets import BucketCost, list_bucket_costs
 from manyhands.planning.simulation.costs.compute import ComputeCost
@@ -57,16 +57,16 @@ class LimitedLink:
 )
 def test_a_link_is_measured_in_seconds_whatever_its_rate_and_burst(mbit, burst_B, latency_s, limit_s):
     link = LimitedLink(mbit, burst_B, latency_s)
-    speed = links.measure_link(link.all_reduce, link.pause)
+    speed = measurement.measure_link(link.all_reduce, link.pause)
     assert link.now < limit_s
     assert speed.bandwidth_Bps == pytest.approx(link.rate_Bps, rel=1e-3)
-    assert speed.latency_s == pytest.approx(latency_s, abs=links.TINY_B / link.rate_Bps)
-    assert speed.burst_B == pytest.approx(min(burst_B, links.PAUSE_S * link.rate_Bps), rel=0.1, abs=1000)
+    assert speed.latency_s == pytest.approx(latency_s, abs=measurement.TINY_B / link.rate_Bps)
+    assert speed.burst_B == pytest.approx(min(burst_B, measurement.PAUSE_S * link.rate_Bps), rel=0.1, abs=1000)
 
 
 @pytest.mark.parametrize("count", [2, 3, 4, 7])
 def test_every_two_hosts_are_paired_once_and_no_host_twice_at_a_time(count):
-    rounds = links.list_pairings([f"host{i}" for i in range(count)])
+    rounds = measurement.list_pairings([f"host{i}" for i in range(count)])
     assert sorted(itertools.chain(*rounds)) == list(itertools.combinations(range(count), 2))
     assert all(len({*itertools.chain(*pairs)}) == 2 * len(pairs) for pairs in rounds)
 

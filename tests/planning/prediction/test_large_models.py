@@ -16,8 +16,7 @@ from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.planning.cluster import load
 from manyhands.planning.prediction.analytic.operations import trace_step
-from manyhands.planning.prediction.large.layers import LayerTracer
-from manyhands.planning.prediction.large.repeats import shorten_model
+from manyhands.planning.prediction.large.layers import LayerTracer, shorten_model
 from manyhands.planning.prediction.memory import footprint
 from manyhands.planning.prediction.memory.process import DatasetMemory, ProcessMemory
 from manyhands.tasks.models import build, losses

@@ -21,8 +21,7 @@ from manyhands.planning.prediction.operator_tables import (
     estimate_step,
     host_slowdown,
     measure_operator_table,
-    optimizer_step,
-    overhead,
+    step_estimate,
 )
 from manyhands.planning.prediction.operator_tables.collection import (
     NetworkMeasurement,
@@ -30,8 +29,13 @@ from manyhands.planning.prediction.operator_tables.collection import (
     measure_networks,
     parse_measurements,
 )
-from manyhands.planning.prediction.operator_tables.interpolation import fit_nonnegative, interpolate_inverse_distance
-from manyhands.planning.prediction.operator_tables.nearest import OperatorTable, format_options, get_operator_key
+from manyhands.planning.prediction.operator_tables.nearest import (
+    OperatorTable,
+    fit_nonnegative,
+    format_options,
+    get_operator_key,
+    interpolate_inverse_distance,
+)
 from manyhands.planning.prediction.operator_tables.networks import (
     NETWORKS,
     OPTIMIZERS,
@@ -115,10 +119,12 @@ def test_host_overhead_is_step_time_minus_operator_time():
     steps = [
         (1e-3 + 5e-6 * n + 2e-6 * v, 1e-3, n, v, c) for n, v, c in ((10, 4, 3), (50, 9, 2), (7, 90, 8), (9, 1, 30))
     ]
-    rows = {x.name: x for x in overhead.fit_overhead(steps, threads=1, co_runners=1)}
+    rows = {x.name: x for x in step_estimate.fit_overhead(steps, threads=1, co_runners=1)}
     assert rows["operator"].seconds == pytest.approx(5e-6)
     assert rows["view"].seconds == pytest.approx(2e-6)
-    assert overhead.estimate_overhead_s(rows, operators=20, views=10, calls=5) == pytest.approx(20 * 5e-6 + 10 * 2e-6)
+    assert step_estimate.estimate_overhead_s(rows, operators=20, views=10, calls=5) == pytest.approx(
+        20 * 5e-6 + 10 * 2e-6
+    )
 
 
 # -- pricing -----------------------------------------------------------------------------------------------------------
@@ -177,9 +183,9 @@ def test_rows_of_other_threads_are_not_used():
 
 def test_update_operator_is_named_by_its_rule():
     adam, momentum = optimizers.build_probe("adam"), optimizers.build_probe("sgd(lr=0.1, momentum=0.9)")
-    assert optimizer_step.make_optimizer_operator(adam, [8, 4]).name == "update:adam"
-    assert optimizer_step.make_optimizer_operator(momentum, [8, 4]).name == "update:sgd+momentum"
-    assert optimizer_step.make_optimizer_operator(adam, [8, 4]).moved_B == 4 * 12 * (
+    assert step_estimate.make_optimizer_operator(adam, [8, 4]).name == "update:adam"
+    assert step_estimate.make_optimizer_operator(momentum, [8, 4]).name == "update:sgd+momentum"
+    assert step_estimate.make_optimizer_operator(adam, [8, 4]).moved_B == 4 * 12 * (
         4 + 3
     )  # parameter, gradient and two of state
 

@@ -17,7 +17,7 @@ from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.memory import process
 from manyhands.planning.prediction.memory.footprint import predict_memory
 from manyhands.planning.prediction.profiles import cache, measured_step
-from manyhands.planning.prediction.profiles.fingerprints import fingerprint_data
+from manyhands.planning.prediction.profiles.cache import fingerprint_data
 from manyhands.research.studies.runner.simulated_cells import load_cluster
 from manyhands.tasks.data import load as load_data
 

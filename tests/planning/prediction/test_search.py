@@ -18,7 +18,7 @@ from manyhands.planning.prediction.search import costs, race, ranker, ranking, s
 from manyhands.planning.prediction.search.findings import SearchState
 from manyhands.planning.prediction.search.ranking import Ranked, RejectedPlan, WorkerCountPoint
 from manyhands.planning.prediction.step_time import Prediction
-from manyhands.planning.simulation.scaling.sweep import MIN_DOUBLING_GAIN, Sweep, compute_gain
+from manyhands.planning.simulation.scaling import MIN_DOUBLING_GAIN, Sweep, compute_gain
 from manyhands.training.plan import Plan, PlanEnvironment, resolve
 
 EPOCH = 1000

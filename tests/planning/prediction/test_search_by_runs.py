@@ -25,8 +25,8 @@ from manyhands.errors import BadInput, NonFiniteLoss, WorkerFailed
 from manyhands.launch.interruption import Terminated
 from manyhands.planning.prediction.search import costs
 from manyhands.planning.prediction.search.target import LearningRun
-from manyhands.planning.prediction.step_time.extrapolation import ShortRun
-from manyhands.planning.simulation.scaling.target import MetricTarget
+from manyhands.planning.prediction.step_time.step import ShortRun
+from manyhands.planning.simulation.scaling import MetricTarget
 from tests.planning.prediction.test_search import prediction
 
 TASK = mh.Task(model="perceptron(hidden=16)", data="digits", optimizer="sgd(lr=0.5)")

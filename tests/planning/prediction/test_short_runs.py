@@ -19,7 +19,7 @@ from manyhands.engine.operators.bindings import library
 from manyhands.launch import environment
 from manyhands.parallel.interfaces import Spread
 from manyhands.planning.prediction import calibration
-from manyhands.planning.prediction.step_time.extrapolation import ShortRun, estimate_error
+from manyhands.planning.prediction.step_time.step import ShortRun, estimate_error
 from manyhands.training import short_run
 from manyhands.training.logging.step_timer import StepTimer
 from validation import trials, unseen

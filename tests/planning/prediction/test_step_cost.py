@@ -11,8 +11,7 @@ from manyhands import api
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.transports.common.events import CommOperation
 from manyhands.planning.prediction.context import PredictionContext
-from manyhands.planning.prediction.profiles.grid import interpolate_profiles
-from manyhands.planning.prediction.profiles.profile import StepProfile
+from manyhands.planning.prediction.profiles.profile import StepProfile, interpolate_profiles
 from manyhands.planning.prediction.step_time.step_cost import compute_step_cost
 from manyhands.planning.simulation.costs.exchange import ExchangeCosts
 from tests.planning.prediction.clusters import make_cluster

@@ -5,12 +5,12 @@ import torch
 
 import manyhands as mh
 from manyhands.communication.compression import compressors
-from manyhands.communication.compression.common.layout import VectorLayout
-from manyhands.communication.compression.common.size_only import (
+from manyhands.communication.compression.common.payload import (
     count_codec_passes,
     estimate_payload_bytes,
     uses_all_reduce_only,
 )
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.planning.simulation.costs import compression

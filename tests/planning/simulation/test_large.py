@@ -10,7 +10,7 @@ import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.planning.simulation.faults.failures import Failures, compute_expected_timeline, sample_timeline
 from manyhands.planning.simulation.faults.stragglers import PooledDelays, parse_stragglers
-from manyhands.planning.simulation.sized import edges, large, miniature
+from manyhands.planning.simulation.sized import large, miniature, over_graph
 from manyhands.planning.simulation.sized import run as sizes
 from manyhands.training.plan import parse_strategy
 from tests.planning.simulation.runs import sized
@@ -51,11 +51,11 @@ def test_edges_are_those_of_the_strategys_graph(name):
     default = parse_strategy(name)
     for graph, size in itertools.product(set(default.choices) - {"complete"}, (4, 6, 12)):
         strategy = dataclasses.replace(default, graph=graph)
-        for receivers, mixing in zip(edges.build_edge_rounds(strategy, size), strategy.rounds(size), strict=False):
+        for receivers, mixing in zip(over_graph.build_edge_rounds(strategy, size), strategy.rounds(size), strict=False):
             real = np.array([mixing.receivers(p) for p in range(size)]).T
             assert receivers.shape == real.shape
             assert (receivers != np.arange(size)).all()
-            assert graph in edges.REDRAWN_GRAPHS or (receivers == real).all()
+            assert graph in over_graph.REDRAWN_GRAPHS or (receivers == real).all()
 
 
 @pytest.mark.parametrize(

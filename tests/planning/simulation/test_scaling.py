@@ -5,8 +5,7 @@ from typing import NamedTuple
 
 import pytest
 
-from manyhands.planning.simulation.scaling.sweep import Sweep, compute_gain
-from manyhands.planning.simulation.scaling.target import MetricTarget
+from manyhands.planning.simulation.scaling import MetricTarget, Sweep, compute_gain
 
 
 class Timed(NamedTuple):

@@ -30,9 +30,9 @@ from manyhands.research.literature.ampnet import (
     Ungroup,
 )
 from manyhands.research.literature.ampnet.graph import check_batch_norm_instances, pick_whole_input, to_graph
-from manyhands.research.literature.ampnet.nodes.node import NodeStore
+from manyhands.research.literature.ampnet.nodes import NodeStore
 from manyhands.research.literature.ampnet.placement import _balance_runs, place_nodes
-from manyhands.research.literature.ampnet.update_rule import NodeUpdateTracker
+from manyhands.research.literature.ampnet.runtime import NodeUpdateTracker
 from manyhands.tasks.data.built_in.boolean_trees import boolean_trees
 from manyhands.tasks.data.built_in.boolean_trees import evaluate_tree as truth
 from manyhands.tasks.data.built_in.list_reduction import list_reduction, reduce_digits

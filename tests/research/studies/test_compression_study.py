@@ -10,8 +10,11 @@ from manyhands.communication.compression import compressors
 from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.parallel.interfaces import StepParts
 from manyhands.research.literature.compression_study import report
-from manyhands.research.literature.compression_study.design import build_compression_study
-from manyhands.research.literature.compression_study.settings import SETTINGS, get_recommended_settings
+from manyhands.research.literature.compression_study.settings import (
+    SETTINGS,
+    build_compression_study,
+    get_recommended_settings,
+)
 from manyhands.research.studies.analysis.cell_summary import summarize
 from manyhands.research.studies.lookup import find_study
 from manyhands.research.studies.report.cell_table import COMPRESSION_COLUMNS, build_cell_table

@@ -15,16 +15,16 @@ from manyhands.research.literature.xin_ma import (
     VARIANTS,
     design,
 )
-from manyhands.research.literature.xin_ma.charts import build_charts
 from manyhands.research.literature.xin_ma.conclusions import (
     SettingOutcome,
+    collect_trials,
     combine_outcomes,
+    estimate_ratio,
     evaluate_conclusions,
     require_both,
 )
 from manyhands.research.literature.xin_ma.design import QUICK_SIZE, build_xin_ma_study
-from manyhands.research.literature.xin_ma.report import analyze
-from manyhands.research.literature.xin_ma.trials import collect_trials, estimate_ratio
+from manyhands.research.literature.xin_ma.report import analyze, build_charts
 from manyhands.research.studies import studies
 from manyhands.research.studies.analysis.cell_summary import summarize
 from manyhands.research.studies.grid import parse_study

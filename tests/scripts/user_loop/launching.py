@@ -12,7 +12,7 @@ import pytest
 
 from manyhands.communication import get_transport
 from manyhands.communication.transports.mpi import mpiexec
-from manyhands.communication.transports.torch_distributed import slurm
+from manyhands.communication.transports.torch_distributed import rendezvous
 from manyhands.scripts.user_loop.run import script
 
 PATIENCE_S = 240
@@ -104,7 +104,7 @@ def slurm_variables(rank, size, job=77):
 
 def job_with_a_free_port():
     for job in range(os.getpid(), os.getpid() + 100):
-        port = slurm.PORTS[job * slurm.PORTS_PER_JOB % len(slurm.PORTS)]
+        port = rendezvous.PORTS[job * rendezvous.PORTS_PER_JOB % len(rendezvous.PORTS)]
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
             return job
     raise AssertionError("no free port")

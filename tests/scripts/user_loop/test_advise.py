@@ -12,7 +12,7 @@ from manyhands.engine.autostart.workspace import landlock, overlay
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.planning import cluster
 from manyhands.scripts.user_loop.advise import procedure
-from manyhands.scripts.user_loop.advise.prediction import predict_row
+from manyhands.scripts.user_loop.advise.procedure import predict_row
 from manyhands.scripts.user_loop.advise.result import AdviceRow, ScriptAdvice
 from manyhands.scripts.user_loop.advise.runner import AdviseRunner, TimedRun
 from manyhands.scripts.user_loop.dry_run import protection

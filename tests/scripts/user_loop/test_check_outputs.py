@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.scripts.user_loop.check import extension
+from manyhands.scripts.user_loop.check import recorder
 from manyhands.scripts.user_loop.check.output_comparison import compare_outputs
 from tests.scripts.user_loop.test_check import check
 
@@ -122,7 +122,7 @@ def test_right_outputs_raise_no_alarm(check_ending, name):
 @pytest.mark.slow
 @pytest.mark.parametrize("rest", ["epoch and 1 / 0", "epoch and __import__('threading').Event().wait()"])
 def test_a_script_that_fails_later_or_takes_long_is_checked_past_its_first_epoch(check_ending, rest):
-    verdict = check_ending(f"import {extension.__name__} as e; e.MAX_ENDING_S = 2; {rest}")
+    verdict = check_ending(f"import {recorder.__name__} as e; e.MAX_ENDING_S = 2; {rest}")
     assert (verdict.finding, verdict.steps, verdict.uncovered[0]) == (None, 9, "what the script does after step 9")
 
 
@@ -134,7 +134,7 @@ def test_a_learning_rate_from_one_workers_loss_is_found(check_ending):
 @pytest.mark.slow
 def test_an_evaluation_that_takes_too_long_is_left_out(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    hurry = f"import {extension.__name__} as e; e.MAX_EXTENSION_S = 2"
+    hurry = f"import {recorder.__name__} as e; e.MAX_EXTENSION_S = 2"
     Path("train.py").write_text(f"{hurry}{SCRIPT}        import threading; threading.Event().wait()")
     verdict = check(Path("train.py"))
     assert (verdict.finding, verdict.steps) == (None, 5)

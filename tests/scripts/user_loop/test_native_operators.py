@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import manyhands as mh
 from manyhands.engine.operators.bindings import library
 from manyhands.engine.patches.layers import use_native_layers
-from manyhands.engine.tape.follow.single_calls import table
+from manyhands.engine.tape.follow.single_calls import dispatch
 from tests.engine.tape.databases import without_budget
 from tests.scripts.user_loop.running import (
     assert_all_equal,
@@ -270,8 +270,8 @@ def test_wrong_inputs_raise_torchs_errors():
 
 
 def test_algorithm_that_differs_from_torch_is_reported_once_and_disabled(monkeypatch):
-    monkeypatch.setattr(table, "_verdicts", {})
-    monkeypatch.setattr(table, "_matches_torch", lambda *_: False)
+    monkeypatch.setattr(dispatch, "_verdicts", {})
+    monkeypatch.setattr(dispatch, "_matches_torch", lambda *_: False)
     layer, x = Network().conv, make_images()
     with use_native_layers(layer), warnings_logged() as messages:
         assert [count_native_nodes(layer(x)) for _ in range(2)] == [0, 0]

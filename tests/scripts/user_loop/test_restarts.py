@@ -10,8 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
-from manyhands.launch.hosts.events import NOTICE_VARIABLE
-from manyhands.launch.hosts.restart import AttemptContext
+from manyhands.launch.hosts.events import NOTICE_VARIABLE, AttemptContext
 from manyhands.scripts.user_loop import checkpoints
 from tests.scripts.user_loop.running import on_workers
 from tests.training.fake_hosts import fill_disks

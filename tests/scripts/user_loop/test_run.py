@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.communication.transports.torch_distributed import slurm
+from manyhands.communication.transports.torch_distributed import rendezvous
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch import environment
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
@@ -284,16 +284,16 @@ def test_srun_takes_gloo_unless_mpi_is_asked_for(as_task, transport, expected):
 @pytest.mark.parametrize(("nodes", "host"), [("a,b[1-2]", "a"), ("n[08-11]", "n08"), ("r[2,4]-n[7,9],x", "r2-n7")])
 def test_tasks_rendezvous_on_the_first_node_or_on_loopback(as_task, nodes, host):
     as_task(SLURM_STEP_NODELIST=nodes)
-    assert slurm.read_current_task().host == "127.0.0.1"
+    assert rendezvous.read_current_task().host == "127.0.0.1"
     as_task(SLURM_STEP_NODELIST=nodes, SLURM_STEP_NUM_NODES="3")
-    assert slurm.read_current_task().host == host
+    assert rendezvous.read_current_task().host == host
 
 
 def test_neighboring_jobs_and_steps_have_different_ports(as_task):
     ports = set()
     for n in range(100):
         as_task(SLURM_JOB_ID=str(n // 10), SLURM_STEP_ID=str(n % 10))
-        ports.add(slurm.read_current_task().port)
+        ports.add(rendezvous.read_current_task().port)
     assert len(ports) == 100
 
 
@@ -301,10 +301,10 @@ def test_busy_or_non_numeric_port_is_rejected(as_task):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         as_task(MASTER_PORT=str(taken.getsockname()[1]))
         with pytest.raises(BadInput, match="Set MASTER_PORT to a free port"):
-            slurm.connect_to_store(slurm.read_current_task(), 5)
+            rendezvous.connect_to_store(rendezvous.read_current_task(), 5)
     as_task(MASTER_PORT="any")
     with pytest.raises(BadInput, match="a port is a number"):
-        slurm.read_current_task()
+        rendezvous.read_current_task()
 
 
 @pytest.mark.wide

@@ -15,7 +15,7 @@ from manyhands.engine.autostart.launcher import list_python_options
 from manyhands.engine.autostart.record import StartRecord
 from manyhands.errors import BadInput
 from manyhands.scripts.user_loop.run import script
-from manyhands.scripts.user_loop.run.named_workers import add_named_workers
+from manyhands.scripts.user_loop.run.own_workers import add_named_workers
 from manyhands.scripts.user_loop.run.source import ScriptSource
 from manyhands.training.machine_facts import collect_machine_environment
 from tests.scripts.user_loop.launching import PATIENCE_S, RUN, command, needs, run

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from manyhands.tasks.data.files import download
+from manyhands.tasks.data import files
 
 
 class Unreachable:
@@ -24,7 +24,7 @@ class Unreachable:
 def network(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Unreachable:
     """An empty home, no stated folder, no network."""
     unreachable = Unreachable()
-    monkeypatch.setattr(download, "_open_url", unreachable)
+    monkeypatch.setattr(files, "_open_url", unreachable)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.delenv("MANYHANDS_DATA", raising=False)
     return unreachable

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from manyhands.tasks.data.files.idx import IdxFile
+from manyhands.tasks.data.files import IdxFile
 
 _STATED = os.environ.get("MANYHANDS_DATA")
 #: Folders that may hold the real files.

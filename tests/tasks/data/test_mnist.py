@@ -13,12 +13,12 @@ import pytest
 import torch
 
 from manyhands.errors import BadInput, DamagedFile
+from manyhands.tasks.data import files as download
 from manyhands.tasks.data import load
 from manyhands.tasks.data.built_in import fashion_mnist
 from manyhands.tasks.data.built_in import mnist as module
 from manyhands.tasks.data.dataset import Arrays
-from manyhands.tasks.data.files import download
-from manyhands.tasks.data.files.idx import IdxFile
+from manyhands.tasks.data.files import IdxFile
 from tests.tasks.data.conftest import Unreachable
 from tests.tasks.data.mnist_files import REAL, needs_mnist, small, small_mnist, write
 

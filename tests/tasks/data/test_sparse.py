@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands.errors import BadInput
 from manyhands.tasks.data import load
-from manyhands.tasks.data.sparsity import compute_delta, compute_omega, compute_rho
+from manyhands.tasks.data.built_in.sparse import compute_delta, compute_omega, compute_rho
 
 
 def count_sparsity(indices: torch.Tensor) -> tuple[int, float, float]:

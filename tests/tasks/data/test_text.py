@@ -13,11 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.errors import BadInput, DamagedFile
-from manyhands.tasks.data import load
+from manyhands.tasks.data import files, load
 from manyhands.tasks.data.built_in import tinyshakespeare as module
 from manyhands.tasks.data.built_in.markov import markov
 from manyhands.tasks.data.dataset import Arrays
-from manyhands.tasks.data.files import download
 from manyhands.tasks.data.text import make_windows, split_text
 from tests.tasks.data.conftest import Unreachable
 from tests.tasks.data.mnist_files import PLACES
@@ -117,10 +116,10 @@ def test_missing_file_without_network_suggests_a_fix(network: Unreachable):
 def test_a_download_is_kept_and_used_again(
     fake_text: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, network: Unreachable
 ):
-    monkeypatch.setattr(download, "_open_url", lambda url, timeout_s: io.BytesIO(fake_text))
+    monkeypatch.setattr(files, "_open_url", lambda url, timeout_s: io.BytesIO(fake_text))
     first = load("tinyshakespeare(length=8)")
     assert [p.name for p in (tmp_path / "home/.cache/manyhands/tinyshakespeare").iterdir()] == ["input.txt"]
-    monkeypatch.setattr(download, "_open_url", network)
+    monkeypatch.setattr(files, "_open_url", network)
     assert load("tinyshakespeare(length=8)").source == first.source
     assert not network.asked
 
@@ -130,7 +129,7 @@ def test_a_download_is_kept_and_used_again(
 def test_a_damaged_download_leaves_nothing_behind(
     fake_text: bytes, sent: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(download, "_open_url", lambda url, timeout_s: io.BytesIO(sent))
+    monkeypatch.setattr(files, "_open_url", lambda url, timeout_s: io.BytesIO(sent))
     with pytest.raises(BadInput, match="could not be downloaded"):
         load("tinyshakespeare")
     assert not [p for p in (tmp_path / "home").rglob("*") if p.is_file()]

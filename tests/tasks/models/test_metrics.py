@@ -14,8 +14,7 @@ from manyhands.errors import BadInput
 from manyhands.tasks.data.dataset import Arrays
 from manyhands.tasks.models import metric_functions
 from manyhands.tasks.models.metrics import build, finalize_with, higher_is_better
-from manyhands.training.evaluation.evaluator import evaluate
-from manyhands.training.evaluation.metric_sums import MetricAccumulator
+from manyhands.training.evaluation.evaluator import MetricAccumulator, evaluate
 
 N, CLASSES = 41, 7
 G = torch.Generator().manual_seed(3)

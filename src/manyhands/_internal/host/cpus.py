@@ -9,6 +9,7 @@ import contextlib
 import functools
 import math
 import os
+from pathlib import Path
 from typing import NamedTuple
 
 from manyhands._internal.host import placement, quota, system
@@ -17,6 +18,8 @@ from manyhands._internal.signal_errors import unless_signaled
 MAX_TASKS_PER_THREAD = 4
 #: By this fraction a kernel's work grows with each task, in traces.
 TASK_GROWTH = 0.01
+#: Assumed where the system does not report it: the second-level cache of most server cores since 2017.
+DEFAULT_L2_CACHE_B = 2**20
 
 
 class Machine(NamedTuple):
@@ -104,3 +107,18 @@ def read_queued_s() -> float:
             os.close(descriptor)
     except unless_signaled(OSError, ValueError, IndexError):
         return 0.0
+
+
+@functools.cache
+def get_processor_name() -> str:
+    """Return the processor's name."""
+    return system.read_processor_name()
+
+
+@functools.cache
+def get_l2_cache_B() -> int:
+    """Return the size of a core's second-level cache."""
+    try:
+        return 1024 * int(Path("/sys/devices/system/cpu/cpu0/cache/index2/size").read_text().strip().removesuffix("K"))
+    except (OSError, ValueError):
+        return DEFAULT_L2_CACHE_B

@@ -1,5 +1,5 @@
 """Present results as text, JSON and HTML.
 
-Start with `document`, which defines a `Document` of sentences, tables, charts and sections. The modules `terminal`,
-`json` and `html` render it.
+Start with `document`, which defines a `Document` of sentences, tables, charts and sections. The modules `terminal`
+and `html` render it.
 """

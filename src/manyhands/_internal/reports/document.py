@@ -1,7 +1,7 @@
 """The document model: what a result shows, independent of how it is rendered.
 
 A `Document` is a sequence of blocks (sentences, tables, charts, sections) and the same result as plain data. The
-modules `terminal`, `json` and `html` render it. All strings are plain text; the renderers escape them.
+modules `terminal` and `html` render it. All strings are plain text; the renderers escape them.
 
 A study's analysis, a pure function ``analyse(study, rows, lines)``, returns an `Analysis`, whose parts become blocks.
 """

@@ -1,10 +1,11 @@
-"""Render a document as text for a terminal, a file or a pipe. Control characters are escaped."""
+"""Render a document as text or as JSON, for a terminal, a file or a pipe. Control characters are escaped."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, assert_never
 
+from manyhands._internal.records import format_json
 from manyhands._internal.reports.document import (
     Chart,
     CodeBlock,
@@ -85,3 +86,8 @@ def _format_block(block: Element) -> Iterator[str]:
             yield format_blocks(block.blocks)
         case _:
             assert_never(block)
+
+
+def render_json(document: Document) -> str:
+    """Render the document's data as valid JSON that is safe to print on a terminal."""
+    return escape_controls(format_json(document.data, indent=2))

@@ -1,4 +1,4 @@
-"""What encloses the caller: autocast, transforms, tracing, a backward pass or a checkpoint."""
+"""What encloses the caller: autocast, transforms, tracing, a backward pass, a checkpoint or a profiler."""
 
 from __future__ import annotations
 
@@ -26,6 +26,10 @@ is_jit_tracing: Callable[[], bool] = find("_C._is_tracing")
 #: The owners and names of the functions through which tracing begins, and TorchScript is called; none since torch 2.16.
 JIT_TRACE_ENTRIES: list[tuple[Any, str]] = []
 JIT_CALL_ENTRIES: list[tuple[Any, str]] = []
+#: Whether one of torch's profilers is recording.
+is_profiling: Callable[[], bool] = find("autograd._profiler_enabled")
+
+
 if hasattr(torch.jit, "script"):
     JIT_TRACE_ENTRIES += [find_entry("jit._trace._trace_impl"), find_entry("jit._trace.make_tuple")]
     JIT_CALL_ENTRIES += [(find("_C.ScriptFunction"), "__call__"), (find("_C.ScriptMethod"), "__call__")]
@@ -95,3 +99,27 @@ def find_checkpoint_entry() -> tuple[Any, str]:
 
     name = "_checkpoint_without_reentrant_generator"
     return find_entry(f"utils.checkpoint.{name}" + "_impl" * hasattr(checkpoint, f"{name}_impl"))
+
+
+@needs(
+    *("autograd._enable_profiler_legacy", "autograd._disable_profiler_legacy"),
+    *("_C._profiler.ProfilerConfig", "_C._profiler.ProfilerState", "_C._profiler._ExperimentalConfig"),
+    needed_by="measuring the memory of operators",
+)
+def record_allocations_B(work: Callable[[], object]) -> list[int]:
+    """Run ``work`` and return the sizes that it allocates (positive) and frees (negative) on the CPU, in order.
+
+    Its result is freed only afterwards. Torch's older profiler records them, because the newer one writes to standard
+    error.
+    """
+    profiler = torch._C._profiler
+    torch.autograd._enable_profiler_legacy(  # type: ignore[attr-defined]
+        profiler.ProfilerConfig(
+            profiler.ProfilerState.CPU, False, True, False, False, False, profiler._ExperimentalConfig()
+        )
+    )
+    try:
+        _results = work()  # alive until the recording ends
+    finally:
+        threads = torch.autograd._disable_profiler_legacy()  # type: ignore[attr-defined]
+    return [event.cpu_memory_usage() for events in threads for event in events]

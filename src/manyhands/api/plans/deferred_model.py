@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from manyhands._internal import limits
+from manyhands._internal import number_checks
 from manyhands._internal.host.process_memory import trim_heap
 from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.probe import copy_model
@@ -28,8 +28,7 @@ from manyhands.tasks.models.deferred.tensor import RecordingFailed, build_deferr
 from manyhands.tasks.models.factory import ModelFactory, copy_to_meta
 from manyhands.tasks.optim import optimizers
 from manyhands.training.checkpoints.whole_model import take_local_shard
-from manyhands.training.large_model import WHOLE_MODEL_NOTE
-from manyhands.training.partitioning import make_workload
+from manyhands.training.partitioning import WHOLE_MODEL_NOTE, make_workload
 from manyhands.training.plan.partitioning import build_cut
 
 #: A smaller model takes less memory than the interpreter with torch.
@@ -112,7 +111,9 @@ class LargeModelPlanner:
             try:
                 return self._complete_without_values(model)
             except Exception as e:  # whatever a model or a partition raises without values
-                room_B = min(environment.get_memory_B() or limits.MAX_INTEGER, limits.read_process_memory_B())
+                room_B = min(
+                    environment.get_memory_B() or number_checks.MAX_INTEGER, number_checks.read_process_memory_B()
+                )
                 if 2 * count_parameters_B(model) > room_B:
                     raise
                 reason = f"{type(e).__name__}: {e}".partition("\n")[0]

@@ -12,8 +12,7 @@ from manyhands.errors import BadInput
 from manyhands.tasks.data import Splits
 from manyhands.tasks.data.dataset import CollatedDataset
 from manyhands.tasks.data.loaders.data_loader import LoaderDataset
-from manyhands.tasks.data.loaders.prefetch import can_fetch, probe_fetching
-from manyhands.tasks.data.loaders.processes import probe_transfer
+from manyhands.tasks.data.loaders.processes import can_fetch, probe_fetching, probe_transfer
 from manyhands.tasks.data.stream import SampleStream
 from manyhands.training.plan import PlanEnvironment, PlanResolution, ResolvedPlan
 from manyhands.training.sampling.sampler import steps_per_epoch

@@ -15,7 +15,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parameter import is_lazy
 
-from manyhands._internal import limits
+from manyhands._internal import number_checks
 from manyhands._internal.model_names import parse_pretrained
 from manyhands.api.tasks import user_objects
 from manyhands.api.tasks.user_objects import build_model_and_data, build_within_limits, count_parameters_B
@@ -138,8 +138,8 @@ def check_workers_fit(task: Task, plan: ResolvedPlan, model: nn.Module) -> None:
     on_host = plan.workers if launcher is None else launcher.local_size or 1
     in_process = 1 if get_transport(plan.transport).has_process_per_worker() else plan.workers
     for workers, room_B, owner in (
-        (on_host, environment.get_memory_B() or limits.MAX_INTEGER, "this machine"),
-        (in_process, limits.read_process_memory_B(), "a process"),
+        (on_host, environment.get_memory_B() or number_checks.MAX_INTEGER, "this machine"),
+        (in_process, number_checks.read_process_memory_B(), "a process"),
     ):
         if (needed_B := total_B * workers // plan.workers) > room_B:
             raise BadInput(
@@ -150,4 +150,4 @@ def check_workers_fit(task: Task, plan: ResolvedPlan, model: nn.Module) -> None:
 
 
 def _get_memory_B() -> int:
-    return min(limits.read_process_memory_B(), environment.get_memory_B() or limits.MAX_INTEGER)
+    return min(number_checks.read_process_memory_B(), environment.get_memory_B() or number_checks.MAX_INTEGER)

@@ -14,7 +14,7 @@ from typing import Any
 
 from torch import nn
 
-from manyhands._internal import limits
+from manyhands._internal import number_checks
 from manyhands._internal.host import process_memory
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands.api.tasks.user_objects import count_parameters_B
@@ -29,9 +29,8 @@ from manyhands.tasks.data.loaders.data_loader import LoaderDataset
 from manyhands.tasks.data.loaders.random_state import preserve
 from manyhands.tasks.data.stream import SampleStream
 from manyhands.tasks.models import losses
-from manyhands.tasks.models.logits import has_auxiliary_loss
-from manyhands.tasks.models.pretrained import get_report
-from manyhands.tasks.models.pretrained.recomputation import find_recomputation_obstacle, has_batch_statistics
+from manyhands.tasks.models.hooks import has_auxiliary_loss
+from manyhands.tasks.models.pretrained import find_recomputation_obstacle, get_report, has_batch_statistics
 from manyhands.training.outline import count_optimizer_slots
 from manyhands.training.plan import ResolvedPlan
 from manyhands.training.plan.context import get_worker_overhead_B
@@ -108,7 +107,7 @@ class _Job:
 
         launcher = environment.detect_launcher()
         self._workers = plan.workers if launcher is None else launcher.local_size or 1
-        self._memory_B = min(environment.get_memory_B() or limits.MAX_INTEGER, self._find_limit_B())
+        self._memory_B = min(environment.get_memory_B() or number_checks.MAX_INTEGER, self._find_limit_B())
         trained_B = sum(p.nbytes for p in model.parameters() if p.requires_grad)
         parameters_B, state_B = count_parameters_B(model), trained_B * count_optimizer_slots(task, model)
         resident_B = max(process_memory.get_resident_B(), parameters_B)
@@ -120,7 +119,7 @@ class _Job:
 
     def _find_limit_B(self) -> int:
         is_alone = get_transport(self._plan.transport).has_process_per_worker()
-        return limits.read_process_memory_B() * (self._workers if is_alone else 1)
+        return number_checks.read_process_memory_B() * (self._workers if is_alone else 1)
 
     def bound_B(self, samples: int) -> float:
         """Return an upper limit of the activations of a text model, which takes no time to compute."""

@@ -24,9 +24,8 @@ from manyhands._internal.number_checks import check_integer, is_int_at_least
 from manyhands.api.plans import model_size, pass_size
 from manyhands.api.plans.loader_processes import resolve_fetchers
 from manyhands.api.tasks import held_out
-from manyhands.api.tasks.earlier_encoding import fit_encoding_to_model
 from manyhands.api.tasks.recipes import apply_recipe, leaves_all_to_recipe, restore_recipe
-from manyhands.api.tasks.resumed_data import restore_file_version
+from manyhands.api.tasks.resumed_data import fit_encoding_to_model, restore_file_version
 from manyhands.api.tasks.user_objects import (
     DRY_RUN_FROM_B,
     adopt_loader_batch_size,
@@ -42,8 +41,7 @@ from manyhands.tasks.data import Splits
 from manyhands.tasks.data.loaders.data_loader import LoaderDataset
 from manyhands.tasks.data.stream import SampleStream
 from manyhands.tasks.models import losses
-from manyhands.tasks.models.pretrained import get_notes, is_pretrained
-from manyhands.tasks.models.pretrained.recomputation import find_recomputation_obstacle
+from manyhands.tasks.models.pretrained import find_recomputation_obstacle, get_notes, is_pretrained
 from manyhands.tasks.optim import optimizers, schedules
 from manyhands.tasks.optim.update_rules import is_supported_by_server
 from manyhands.training.checkpoints.migrations import read_run
@@ -51,10 +49,10 @@ from manyhands.training.json_collectives import broadcast_value, decide_on_rank_
 from manyhands.training.machine_facts import collect_machine_environment, equalize_threads
 from manyhands.training.partitioning import fit_partitioning
 from manyhands.training.plan import Plan, PlanEnvironment, PlanResolution, ResolvedPlan, parse_strategy
-from manyhands.training.plan.batch_norm import WORKER_STATISTICS
-from manyhands.training.plan.default_workers import MIN_SAMPLES_PER_WORKER
 from manyhands.training.plan.engines import AUTO, EAGER
+from manyhands.training.plan.placement import MIN_SAMPLES_PER_WORKER
 from manyhands.training.plan.shares import check_stream_shares
+from manyhands.training.plan.validation import WORKER_STATISTICS
 from manyhands.training.remaining_ranks import resolve_for_attempt
 from manyhands.training.sampling.sample_mixing import find_mixing, format_mixing_warning
 from manyhands.training.task import Task, format_spec

@@ -17,7 +17,7 @@ from torch import nn
 
 from manyhands._internal.host.folder_lock import FolderLock, check_free
 from manyhands._internal.own_files import find_files, is_foreign, reject_foreign
-from manyhands._internal.torch_compat.storages import storage_use_count
+from manyhands._internal.torch_compat.tensors import storage_use_count
 from manyhands.api.runs.stored_run import make_no_checkpoint_error
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator

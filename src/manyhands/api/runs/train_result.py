@@ -10,12 +10,17 @@ from typing import Any
 import torch
 
 from manyhands.api.plans.resolve_plan import PlanResolver, log
-from manyhands.api.tasks.baseline import TrivialBaseline, compute_baseline
-from manyhands.api.tasks.held_out import LinearBaseline, compute_r2, score_linear_model
+from manyhands.api.tasks.held_out import (
+    LinearBaseline,
+    TrivialBaseline,
+    compute_baseline,
+    compute_r2,
+    score_linear_model,
+)
 from manyhands.parallel.interfaces import Measurement, load_state
 from manyhands.tasks.data.user_files.overlap import TrainingOverlap
+from manyhands.tasks.models.hooks import remove_unpack_hook
 from manyhands.tasks.models.loss_counts import remove_label_rule
-from manyhands.tasks.models.multiple_inputs import remove_unpack_hook
 from manyhands.tasks.models.pretrained import is_pretrained, prepare_for_use
 from manyhands.training.attribute_changes import load_changes
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten

@@ -22,8 +22,12 @@ from manyhands.tasks.data.sequences import has_token_targets
 from manyhands.tasks.models import losses, metric_functions, metrics
 from manyhands.tasks.models.accuracy import AccuracyCounter, LossUsageRecorder, infer_target_format
 from manyhands.training.evaluation.best import EMA_SUFFIX
-from manyhands.training.evaluation.evaluator import MIN_CHUNK_SIZE, NO_CLASSES_REASON, format_unreachable_target
-from manyhands.training.evaluation.metric_sums import MetricAccumulator
+from manyhands.training.evaluation.evaluator import (
+    MIN_CHUNK_SIZE,
+    NO_CLASSES_REASON,
+    MetricAccumulator,
+    format_unreachable_target,
+)
 from manyhands.training.task import Task, format_metric_specs
 
 

@@ -16,9 +16,8 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 
-from manyhands._internal.limits import MAX_PARAMETER_TENSORS
 from manyhands._internal.model_names import parse_pretrained
-from manyhands._internal.number_checks import check_memory
+from manyhands._internal.number_checks import MAX_PARAMETER_TENSORS, check_memory
 from manyhands._internal.probe import probe
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands.errors import BadInput, FactoryFailed, ManyhandsError

@@ -15,8 +15,7 @@ import safetensors.torch
 from torch import Tensor, nn
 
 from manyhands._internal.host import system
-from manyhands._internal.model_files import ModelFiles
-from manyhands._internal.model_names import EXPORT_FILE, TARGET_SCALE_FIELD, PretrainedSpec
+from manyhands._internal.model_names import EXPORT_FILE, TARGET_SCALE_FIELD, ModelFiles, PretrainedSpec
 from manyhands.api.trained.model import TrainedModel
 from manyhands.api.trained.stored import EXPORT_FORMAT, StoredModel, read_stored_model
 from manyhands.errors import BadInput

@@ -20,12 +20,13 @@ from manyhands._internal.factories import call_factory
 from manyhands.api.trained.stored import StoredModel
 from manyhands.errors import BadInput
 from manyhands.tasks.data.sequences import pad_tokens
-from manyhands.tasks.data.user_files import archives, images, pretrained, record_fields
+from manyhands.tasks.data.user_files import archives, images, pretrained
 from manyhands.tasks.data.user_files.answer_tokens import tokenize_prompt
 from manyhands.tasks.data.user_files.decoding import iter_lines
 from manyhands.tasks.data.user_files.differences import Differences
 from manyhands.tasks.data.user_files.json_lines import TextRecord, iter_records
 from manyhands.tasks.data.user_files.options import KEY_OPTIONS, FileOptions, UnreadableFile, as_list, format_names
+from manyhands.tasks.data.user_files.records import complete_prompt
 from manyhands.tasks.data.user_files.spec import FILE_SPEC, get_file_kind, parse_file_spec
 
 if TYPE_CHECKING:  # pyarrow is imported only for tables
@@ -124,11 +125,11 @@ class SampleReader:
     # -- tables --------------------------------------------------------------------------------------------------------
 
     def _iter_tables(self, names: Sequence[str], description: Mapping[str, Any]) -> Iterator[RawTable]:
-        from manyhands.tasks.data.user_files import new_rows, typed_tables
+        from manyhands.tasks.data.user_files import table_files, typed_tables
         from manyhands.tasks.data.user_files.table_source import TableSource
 
         if self._path is not None:
-            yield from new_rows.iter_new_rows(
+            yield from table_files.iter_new_rows(
                 TableSource(self._path, self._options, description, names), self._reported
             )
             return
@@ -231,7 +232,7 @@ class SampleReader:
         form = {"is_chat": description.get("is_chat", False), "end": description.get("prompt_end")}
 
         def encode(record: TextRecord) -> list[int]:
-            record = record_fields.complete_prompt(record, description, self.differences)
+            record = complete_prompt(record, description, self.differences)
             tokens = tokenize_prompt(self._tokenizer, record, has_encoder=has_encoder, **form)
             if len(tokens) >= context:
                 raise record.make_error(f"has {len(tokens):,} tokens, which fill the model's context of {context:,}.")

@@ -24,7 +24,7 @@ from manyhands.tasks.data.user_files.known import get_fingerprints
 from manyhands.tasks.data.user_files.options import FileOptions
 from manyhands.tasks.data.user_files.overlap import TrainingOverlap
 from manyhands.tasks.data.user_files.reader import name_file, read_scored_file
-from manyhands.tasks.data.user_files.samples import get_targets
+from manyhands.tasks.data.user_files.split import get_targets
 
 log = logging.getLogger(__name__)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import logging
@@ -16,15 +17,16 @@ from torch import Tensor
 from manyhands._internal import files
 from manyhands._internal.host_paths import get_local_path
 from manyhands._internal.model_names import EXPORT_FILE, PretrainedSpec, parse_pretrained, read_export, resolve_folder
-from manyhands.api.trained.older_runs import infer_record
 from manyhands.errors import BadInput, UnknownName
+from manyhands.tasks import data
 from manyhands.tasks.data.user_files.fingerprints import Fingerprints
 from manyhands.tasks.data.user_files.reader import DESCRIPTION_FILE, read_description
 from manyhands.tasks.data.user_files.spec import FILE_SPEC
-from manyhands.tasks.models.factory import is_built_in
+from manyhands.tasks.models.factory import build_on_meta, is_built_in
 from manyhands.tasks.models.pretrained import lora
 from manyhands.tasks.models.weights import MappedTensors, list_stored_tensors
 from manyhands.training.checkpoints import checkpoint
+from manyhands.training.checkpoints.checkpoint import Checkpoint
 from manyhands.training.checkpoints.migrations import check_format
 from manyhands.training.checkpoints.model_record import MODEL_FILES
 from manyhands.training.checkpoints.schema import ModelRecord, is_from_user_loop
@@ -36,6 +38,8 @@ log = logging.getLogger(__name__)
 WEIGHT_CHOICES = ("last", "best", "ema")
 #: The version of `EXPORT_FILE`. From 2 on, its inputs may be dates and pairs of texts.
 EXPORT_FORMAT = 2
+#: Of the data sets whose files need not be here.
+_SHAPES = dict.fromkeys(("mnist", "fashion_mnist"), ((1, 28, 28), 10))
 
 
 @dataclass(frozen=True)
@@ -186,3 +190,52 @@ def _load_checkpoint(path: Path) -> tuple[Path, checkpoint.Checkpoint]:
     # Copying a run may have turned the link ``best`` into a folder.
     folder = path.parent if path.name == "best" else path.resolve().parent.parent
     return folder, checkpoint.load(checkpoint.get_checkpoint_path(folder / "checkpoints", step), lazy=True)
+
+
+def infer_record(task: Mapping[str, str], description: Mapping[str, Any], loaded: Checkpoint) -> ModelRecord:
+    """Return the record of a run with the specs ``task``. Loading the weights rejects a wrong inference."""
+    matrices = [tuple(x.shape) for x in loaded.model.values() if x.dim() > 1] or [(1, 1)]
+    names = description.get("target", {}).get("classes")
+    inputs: tuple[int, ...] | None = (matrices[0][1],)
+    classes: int | None = len(names) if names else matrices[-1][0]
+    data_name = loaded.state.get("origin", {}).get("data")
+    if "images" in description:
+        inputs = tuple(description["images"]["shape"])
+    elif "length" in description:
+        inputs = (description["length"],)
+    elif "inputs" in description:
+        from manyhands.tasks.data.user_files.table_encoder import count_features
+
+        inputs = (sum(map(count_features, description["inputs"])),)
+    elif data_name in _SHAPES:
+        inputs, classes = _SHAPES[data_name]
+    elif data_name in list(data.datasets):
+        splits = data.load(task["data"] if task["data"].startswith(f"{data_name}(") else data_name)
+        inputs, classes = splits.inputs, splits.classes
+    spec = task["model"]
+    if (published := parse_pretrained(spec)) is not None and published.library == "hf":
+        spec = _infer_options(published, loaded.model, inputs=inputs or (), outputs=matrices[-1][0])
+    class_names = tuple(names) if names else None
+    return ModelRecord(
+        spec=spec, inputs=inputs, classes=classes, class_names=class_names, adapter=None, base_digest=None
+    )
+
+
+def _infer_options(
+    spec: PretrainedSpec, weights: Mapping[str, Tensor], *, inputs: tuple[int, ...], outputs: int
+) -> str:
+    """Return the spec with the first head, and the shape of images, with which its tensors are those stored."""
+    from manyhands.tasks.models.pretrained.heads import HEADS
+
+    build_on_meta(spec.format())  # reports a model that is gone
+    shapes = {name: x.shape for name, x in weights.items()}
+    sizes: list[dict[str, Any]] = [{}]
+    if len(inputs) == 3:
+        sizes += [{"num_channels": inputs[0]}, {"num_channels": inputs[0], "image_size": inputs[1:]}]
+    for head in [spec.options["head"]] if "head" in spec.options else HEADS:
+        labels = {"num_labels": outputs} if head.endswith("_classification") else {}
+        for text in (spec.format(head=head, **labels, **size) for size in sizes):
+            with contextlib.suppress(BadInput):
+                if {name: x.shape for name, x in build_on_meta(text).state_dict().items()} == shapes:
+                    return text
+    raise spec.make_error("with none of its heads does it have the tensors of this run.")

@@ -31,16 +31,15 @@ from manyhands.parallel.interfaces import Measurement
 from manyhands.parallel.partitions.pipeline.options import choose_host_schedule
 from manyhands.parallel.strategies.common.step_sync import all_gather_json
 from manyhands.planning.prediction.context import PredictionContext
-from manyhands.planning.prediction.host_advice import HostAdvice
 from manyhands.planning.prediction.hosts import choice, measurement
 from manyhands.planning.prediction.hosts.advice import advise_on_hosts
 from manyhands.planning.prediction.large.layout import is_on_meta
+from manyhands.planning.prediction.search.costs import to_plain_plan
 from manyhands.planning.prediction.search.findings import SamplesToTarget, SearchState
-from manyhands.planning.prediction.search.memory_filter import to_plain_plan
 from manyhands.planning.prediction.search.ranking import Ranked, Ranking
 from manyhands.planning.prediction.search.space import SearchSpace
 from manyhands.planning.prediction.step_time import Prediction, predict_plan_memory
-from manyhands.planning.prediction.step_time.step import MAX_PROFILED_WORKERS, MAX_SIMULATED_STEPS
+from manyhands.planning.prediction.step_time.step import MAX_PROFILED_WORKERS, MAX_SIMULATED_STEPS, HostAdvice
 from manyhands.planning.prediction.step_time.step_cost import lengthen_run
 from manyhands.tasks.data.loaders import random_state
 from manyhands.training.json_collectives import decide_on_rank_zero

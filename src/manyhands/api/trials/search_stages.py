@@ -26,13 +26,12 @@ from manyhands.launch import environment
 from manyhands.planning.prediction.auto import engine_choice
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.search import race, ranker
-from manyhands.planning.prediction.search.costs import ModeledPlanCosts
+from manyhands.planning.prediction.search.costs import ModeledPlanCosts, to_plain_plan
 from manyhands.planning.prediction.search.findings import SearchState
-from manyhands.planning.prediction.search.memory_filter import to_plain_plan
 from manyhands.planning.prediction.search.ranking import Ranked, get_sort_key
 from manyhands.planning.prediction.search.target import LearningRun
-from manyhands.planning.prediction.step_time.extrapolation import ShortRun, extrapolate_runs
-from manyhands.planning.simulation.scaling.target import MetricTarget
+from manyhands.planning.prediction.step_time.step import ShortRun, extrapolate_runs
+from manyhands.planning.simulation.scaling import MetricTarget
 from manyhands.tasks.data.loaders import random_state
 from manyhands.tasks.models import metric_functions
 from manyhands.training.evaluation.best import BUILTIN_METRICS, get_metric_value

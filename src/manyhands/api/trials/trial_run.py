@@ -22,15 +22,14 @@ from manyhands.launch import environment
 from manyhands.parallel.interfaces import Measurement
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.large.layout import is_on_meta
-from manyhands.planning.prediction.step_time.extrapolation import ShortRun
-from manyhands.planning.prediction.step_time.step import MAX_PROFILED_WORKERS
+from manyhands.planning.prediction.step_time.step import MAX_PROFILED_WORKERS, ShortRun
 from manyhands.tasks.data.loading import reopen_data
 from manyhands.training.job import TrainRequest
 from manyhands.training.logging.quiet import suppress_warnings
 from manyhands.training.plan import ResolvedPlan
 from manyhands.training.results import RunOutcome
 from manyhands.training.run import RunOptions
-from manyhands.training.sampling.to_gpu import is_tensor_backed
+from manyhands.training.sampling.batches import is_tensor_backed
 from manyhands.training.short_run import MAX_STEPS
 from manyhands.training.task import Task
 

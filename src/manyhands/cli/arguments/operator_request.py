@@ -13,8 +13,7 @@ from torch import nn
 
 from manyhands._internal import timing
 from manyhands._internal.host import process_memory
-from manyhands._internal.limits import MAX_THREADS
-from manyhands._internal.number_checks import check_integer
+from manyhands._internal.number_checks import MAX_THREADS, check_integer
 from manyhands._internal.probe import probe
 from manyhands.api.tasks.user_objects import build_model_and_data, build_within_limits, wrap_user_errors
 from manyhands.communication.transports.single import SingleCommunicator

@@ -44,13 +44,13 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
     Fields that neither sets keep their defaults.
     """
     from manyhands import api
-    from manyhands.launch.hosts.restart import read_attempt
+    from manyhands.launch.hosts.events import read_attempt
     from manyhands.tasks.optim import optimizers
     from manyhands.training.checkpoints import migrations
     from manyhands.training.plan import Plan
-    from manyhands.training.plan.batch_norm import WORKER_STATISTICS, get_default_batch_norm
-    from manyhands.training.plan.default_workers import FIXED_WORKERS
+    from manyhands.training.plan.placement import FIXED_WORKERS
     from manyhands.training.plan.shares import get_default_shares
+    from manyhands.training.plan.validation import WORKER_STATISTICS, get_default_batch_norm
     from manyhands.training.remaining_ranks import count_workers
 
     options = vars(args)

@@ -1,14 +1,15 @@
-"""Declare the options that several commands have. Nothing here imports torch."""
+"""Declare the options that several commands have, and parse their values. Nothing here imports torch."""
 
 from __future__ import annotations
 
 import argparse
+import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal.number_checks import MAX_INTEGER
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_or_word, parse_name_list
 
 DRY_RUN_HELP = """\
 Existing files stay as they are: what the script writes is discarded, also downloads, and the kernel keeps compiled code
@@ -283,3 +284,40 @@ def add_accumulate_option(plan: argparse._ArgumentGroup) -> None:
 def add_cuda_option(parser: Parser) -> None:
     """Add ``--cuda-as-cpu``."""
     add_switch(parser, "--cuda-as-cpu", "run a script that was written for a GPU on the CPU, as it is")
+
+
+def parse_integer_or_word(text: str) -> str | int:
+    """Parse a number of steps, or return a word such as ``epoch`` unchanged."""
+    return parse_integer(text) if text.isdecimal() else text
+
+
+def parse_integer(text: str) -> int:
+    """Parse an integer whose magnitude is at most `MAX_INTEGER`."""
+    try:
+        value = int(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"{text!r} is not an integer") from None
+    if abs(value) > MAX_INTEGER:
+        raise argparse.ArgumentTypeError(f"{text} is beyond {MAX_INTEGER:,}, the limit of any integer")
+    return value
+
+
+def parse_integer_list(text: str) -> list[int]:
+    """Parse comma-separated integers."""
+    return [parse_integer(part) for part in text.split(",")]
+
+
+def parse_name_list(text: str) -> list[str]:
+    """Parse comma-separated names."""
+    return [name.strip() for name in text.split(",")]
+
+
+def parse_finite_float(text: str) -> float:
+    """Parse a finite floating-point number."""
+    try:
+        value = float(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number") from None
+    if not math.isfinite(value):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a finite number")
+    return value

@@ -9,7 +9,7 @@ from pathlib import Path
 from manyhands._internal import shortcuts
 from manyhands._internal.fast_import import paused_gc
 from manyhands._internal.recording_mode import read_recording_mode
-from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.parser import Parser, explain_late_compare
 from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options
 from manyhands.cli.arguments.shared_options import (
     DRY_RUN_HELP,
@@ -19,7 +19,6 @@ from manyhands.cli.arguments.shared_options import (
     add_timeout_option,
     add_unprotected_option,
 )
-from manyhands.cli.arguments.wrong_guesses import explain_late_compare
 from manyhands.cli.output import CommandResult, print_note
 from manyhands.errors import BadInput
 
@@ -88,7 +87,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
 
 def _compare(args: argparse.Namespace, command: list[str], report: Path | None) -> CommandResult:
     with paused_gc():
-        from manyhands._internal.reports.json import render_json
+        from manyhands._internal.reports.terminal import render_json
         from manyhands.cli.documents.accelerate import build_document
         from manyhands.scripts.user_loop.compare import procedure
 

@@ -14,8 +14,8 @@ from manyhands.cli.arguments.shared_options import (
     add_number,
     add_option,
     add_timeout_option,
+    parse_integer_list,
 )
-from manyhands.cli.arguments.values import parse_integer_list
 from manyhands.cli.output import CommandResult
 
 

@@ -23,7 +23,7 @@ def add_options(parser: Parser) -> None:
 def execute(args: argparse.Namespace) -> CommandResult:
     """Diagnose this machine; the exit status is 1 if the default transport does not work."""
     from manyhands.cli.diagnostics import doctor
-    from manyhands.cli.documents.doctor import build_document
+    from manyhands.cli.diagnostics.doctor import build_document
 
     diagnosis = doctor.diagnose_machine(**get_given_options(args, "quick", "data_dir"))
     return CommandResult(build_document(diagnosis), 0 if diagnosis.works else 1)

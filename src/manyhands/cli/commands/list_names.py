@@ -23,7 +23,7 @@ def add_options(parser: Parser) -> None:
 def execute(args: argparse.Namespace) -> CommandResult:
     """List the names in all registries, or describe the entries of one kind."""
     from manyhands.cli.diagnostics import listing
-    from manyhands.cli.documents.list_names import build_details_document, build_names_document
+    from manyhands.cli.diagnostics.listing import build_details_document, build_names_document
 
     if args.kind is None:
         return CommandResult(build_names_document(listing.list_names_by_kind()))

@@ -16,8 +16,8 @@ from manyhands.cli.arguments.shared_options import (
     add_progress_option,
     add_switch,
     add_target_option,
+    parse_integer_list,
 )
-from manyhands.cli.arguments.values import parse_integer_list
 from manyhands.cli.output import CommandResult
 
 

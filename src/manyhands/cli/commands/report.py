@@ -5,11 +5,10 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.parser import Parser, format_command
 from manyhands.cli.arguments.shared_options import (
     add_option,
 )
-from manyhands.cli.arguments.wrong_guesses import format_command
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 
@@ -34,7 +33,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
 
     result = rebuild_report(args.folder)
     for path in getattr(args, "exports", ()):
-        from manyhands.research.studies import export
+        from manyhands.research.studies import store
 
-        export.export(result.rows, path)
+        store.export(result.rows, path)
     return CommandResult(build_document(result))

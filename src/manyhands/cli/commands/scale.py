@@ -19,8 +19,8 @@ from manyhands.cli.arguments.shared_options import (
     add_progress_option,
     add_simulation_options,
     add_task_options,
+    parse_integer_list,
 )
-from manyhands.cli.arguments.values import parse_integer_list
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 

@@ -23,8 +23,8 @@ from manyhands.cli.arguments.shared_options import (
     add_progress_option,
     add_switch,
     add_task_options,
+    parse_integer_list,
 )
-from manyhands.cli.arguments.values import parse_integer_list
 from manyhands.cli.output import EXIT_INTERRUPTED, CommandResult
 from manyhands.errors import BadInput
 from manyhands.launch import environment

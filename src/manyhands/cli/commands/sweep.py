@@ -8,8 +8,14 @@ from pathlib import Path
 from manyhands._internal.host import system
 from manyhands.cli import hosts
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.shared_options import add_cuda_option, add_integer, add_number, add_option, add_switch
-from manyhands.cli.arguments.values import parse_name_list
+from manyhands.cli.arguments.shared_options import (
+    add_cuda_option,
+    add_integer,
+    add_number,
+    add_option,
+    add_switch,
+    parse_name_list,
+)
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 

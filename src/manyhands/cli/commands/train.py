@@ -19,8 +19,8 @@ from manyhands.cli.arguments.shared_options import (
     add_switch,
     add_task_and_plan_options,
     add_trace_option,
+    parse_integer_or_word,
 )
-from manyhands.cli.arguments.values import parse_integer_or_word
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput
 

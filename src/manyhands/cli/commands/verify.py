@@ -20,8 +20,7 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Check the strategies against single-process training; the exit status is 1 if any check fails."""
-    from manyhands.cli.diagnostics.verify import verify
-    from manyhands.cli.documents.verify import build_document
+    from manyhands.cli.diagnostics.verify import build_document, verify
 
     verdict = verify(**get_given_options(args, "workers", "optimizer", "strategies", "transports"))
     if verdict is None:  # a rank other than 0, under a launcher

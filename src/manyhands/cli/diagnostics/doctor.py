@@ -23,13 +23,14 @@ import torch
 from manyhands._internal.host import cpus, futex, memory_file, system
 from manyhands._internal.host.quota import get_shm_space, get_usable_memory_B, read_cpu_quota, read_memory_limit_B
 from manyhands._internal.records import to_plain
+from manyhands._internal.reports.document import Definitions, Document, Element, Section
 from manyhands.communication import get_transport
 from manyhands.communication.transports import choose_default_transport, list_process_transports, transports
 from manyhands.communication.transports.mpi import mpiexec
 from manyhands.engine.operators.bindings import kernels, library
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.launch.smoke_job import SUM_RANKS
 from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import SUM_RANKS
 from manyhands.tasks.data.built_in import mnist
 from manyhands.version import VERSION
 
@@ -53,6 +54,7 @@ OPTIONAL_PACKAGES = {
     "wandb": ("wandb", "--log wandb"),
     "mlflow": ("mlflow-skinny", "--log mlflow"),
 }
+_MARKS = {True: "+", False: "-", None: " "}
 
 
 @dataclass(frozen=True)
@@ -283,3 +285,18 @@ def _check_datasets(data_dir: Path | None) -> Iterator[DoctorFinding]:
             cure="--data mnist downloads it; or give its folder by --data-dir or MANYHANDS_DATA",
         )
     yield DoctorFinding("digits", "1,797 scans of 8×8 pixels come with manyhands", ok=True)
+
+
+def build_document(diagnosis: Diagnosis) -> Document:
+    """Build the output of ``manyhands doctor``: each check marked as passed or failed, and how to fix problems."""
+    blocks: list[Element] = []
+    for title, findings in diagnosis.sections.items():
+        pairs = []
+        for finding in findings:
+            pairs.append((f"{_MARKS[finding.ok]} {finding.name}", finding.value))
+            if finding.cure:
+                pairs.append(("", f"→ {finding.cure}"))
+        blocks += [Section(title, [Definitions(pairs)]), ""]
+    outcome = "works" if diagnosis.works else "does NOT work"
+    blocks.append(f"The default transport on this machine, {diagnosis.default_transport}, {outcome}.")
+    return Document(blocks, diagnosis.as_dict())

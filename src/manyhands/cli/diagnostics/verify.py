@@ -26,6 +26,8 @@ from torch.nn import functional as F
 from manyhands import api
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.records import JsonRecord
+from manyhands._internal.reports.document import Document
+from manyhands._internal.reports.table import Table
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import split_evenly
@@ -52,6 +54,8 @@ BATCH_SIZE = 13
 TOLERANCE = 1e-12
 #: The job takes milliseconds; after this time something hangs.
 DEADLINE_S = 60.0
+_HEADER = ("strategy", "transport", "workers", "promise", "difference", "replicas", "bytes a step", "result")
+_LEFT_ALIGNED = frozenset(map(_HEADER.index, ("strategy", "transport", "promise", "replicas", "result")))
 
 
 @dataclass(frozen=True)
@@ -344,3 +348,30 @@ def gather_parameters(model: nn.Module, comm: Communicator) -> Tensor:
     with comm.count_as("consensus"):
         comm.all_gather(rows, [(p * n, (p + 1) * n) for p in range(comm.size)]).wait()
     return rows
+
+
+def build_document(verdict: VerificationReport) -> Document:
+    """Build the output of ``manyhands verify``: a row per strategy and transport, and the number of failures."""
+    total = len(verdict.rows)
+    failed = sum(not row.passed for row in verdict.rows)
+    table = Table(
+        _HEADER,
+        [_format_row(row) for row in verdict.rows],
+        left=_LEFT_ALIGNED,
+        title=f"{STEPS} steps of {verdict.optimizer} on batches of {BATCH_SIZE} in float64, against plain torch:",
+        remarks=(f"{failed} of {total} failed." if failed else f"All {total} kept their promises.",),
+    )
+    return Document([table], verdict.as_dict())
+
+
+def _format_row(row: StrategyCheck) -> tuple[str, ...]:
+    return (
+        row.strategy,
+        row.transport,
+        str(row.workers),
+        row.promise or "-",
+        f"{row.difference:.1e}" if row.promise in ("exact", "approximate") else "-",
+        {True: "identical", False: "DIFFER", None: "-"}[row.identical],
+        f"{row.counted_B:,.0f}",
+        "ok" if row.passed else f"FAILED: {row.problem}",
+    )

@@ -19,7 +19,7 @@ from manyhands.planning.prediction.hosts.measurement import format_hosts
 from manyhands.training.task import Task
 
 if TYPE_CHECKING:
-    from manyhands.planning.prediction.host_advice import HostAdvice
+    from manyhands.planning.prediction.step_time.step import HostAdvice
 
 #: Options that the command repeats, beside those named after a field of `Task`.
 _REPEATED_OPTIONS = ("lr", "config", "data_dir", "fetchers")

@@ -18,8 +18,7 @@ from manyhands._internal.reports.document import (
 from manyhands._internal.reports.formatting import format_count, format_number, format_percent, format_seconds
 from manyhands._internal.reports.html import PageFrame, render_page
 from manyhands._internal.reports.table import Table
-from manyhands.planning.simulation.scaling import Scaling, ScalingCurve, ScalingPoint
-from manyhands.planning.simulation.scaling.sweep import MIN_DOUBLING_GAIN
+from manyhands.planning.simulation.scaling import MIN_DOUBLING_GAIN, Scaling, ScalingCurve, ScalingPoint
 
 
 def build_document(scaling: Scaling) -> Document:

@@ -23,7 +23,7 @@ from manyhands.planning.prediction.search.ranking import (
     find_bottleneck,
     group_by_reason,
 )
-from manyhands.planning.simulation.scaling.sweep import MIN_DOUBLING_GAIN
+from manyhands.planning.simulation.scaling import MIN_DOUBLING_GAIN
 from manyhands.training.plan import Plan
 from manyhands.training.plan.engines import AUTO, EAGER
 from manyhands.training.task import Task, format_spec

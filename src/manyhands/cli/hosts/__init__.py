@@ -9,8 +9,7 @@ import argparse
 from pathlib import Path
 
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.shared_options import add_option, add_switch
-from manyhands.cli.arguments.values import parse_finite_float
+from manyhands.cli.arguments.shared_options import add_option, add_switch, parse_finite_float
 from manyhands.errors import BadInput
 
 COMMANDS_WITH_HOSTS = ("run", "train", "check", "advise", "predict", "search", "calibrate", "doctor")

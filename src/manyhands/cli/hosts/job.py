@@ -18,21 +18,22 @@ import logging
 import math
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+import shlex
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from manyhands._internal import files, local_imports
+from manyhands._internal.host.link_timeout import LINK_TIMEOUT_VARIABLE, read_link_timeout_s
 from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_local_path
 from manyhands._internal.model_names import name_model_folder
 from manyhands._internal.own_files import is_foreign, reject_foreign
-from manyhands.cli.hosts.folders import walk_folder
-from manyhands.cli.hosts.variables import read_variables
 from manyhands.communication.topology import parse_mesh
 from manyhands.engine.autostart.launcher import check_program, list_python_options
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
-from manyhands.launch.hosts.files.names import format_names, is_below, iter_parents
+from manyhands.launch.hosts.files.names import format_names, is_below, is_private, iter_parents
 from manyhands.launch.hosts.files.start import MAX_DATA_FILES
 from manyhands.launch.hosts.job import (
     PYTHON_OPTIONS_VARIABLE,
@@ -51,6 +52,23 @@ log = logging.getLogger(__name__)
 MAX_RANKS = 2**16
 _QUOTED_PATH = re.compile(r"""["']([\w.][\w ./+-]{0,200})["']""")
 _FACTORY_MODULE = re.compile(r"(?<![\w./-])([A-Za-z_][\w.]*):[A-Za-z_]")
+#: Folders that all link to each other have a factorial number of paths.
+MAX_PATHS_PER_FOLDER = 100
+_TOOL_ENTRY = re.compile(r"\.(?:git|hg|svn|idea|vscode|[nt]ox|ipynb_checkpoints|(?:mypy|pytest|ruff)_cache|DS_Store)")
+_PERSONAL_ENTRY = re.compile(
+    r"\.(?:env(?:rc|\..*)?|.*(?:secret|credential|token|_history).*|netrc|npmrc|pgpass|pypirc"
+    r"|aws|azure|cache|config|docker|gnupg|kaggle|kube|ssh)"
+)
+#: A read of a variable by its literal name; not an assignment to it.
+_READ = re.compile(
+    rb"""(?:getenv\(|environ(?:\[|\.(?:get|pop|setdefault)\())\s*["'](\w+)["'](?!]\s*=[^=])"""
+    rb"""|["'](\w+)["'] (?:not )?in (?:os\.)?environ"""
+)
+#: These describe a machine or a login, so each host has its own; or manyhands sets them.
+_OWN_TO_HOSTS = re.compile(
+    r"HOME|USER|LOGNAME|SHELL|PWD|HOSTNAME|TMPDIR|TERM|DISPLAY|LANG|(?:PYTHON|LD_LIBRARY_)?PATH|VIRTUAL_ENV"
+    r"|PYTHONHASHSEED|(?:LC|SSH|XDG|CONDA|MANYHANDS)_\w+"
+)
 
 
 def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, WorkerRequest]:
@@ -221,7 +239,7 @@ def _build_request(command: str, settings: Mapping[str, Any]) -> WorkerRequest:
     # The model is unknown here, and so is whether more workers would learn the same. Each host gets one.
     limit = {"check": 2, "advise": 1, "run": 1, "train": 1, "predict": 1, "search": 1}.get(command)
     if command == "search" and "batch_per_worker" not in settings:  # which compares more with one on each host
-        from manyhands.training.plan.default_workers import MIN_SAMPLES_PER_WORKER
+        from manyhands.training.plan.placement import MIN_SAMPLES_PER_WORKER
 
         batch_size = get_count("batch_size") or Task(model=settings.get("model", Task.model)).batch_size
         limit = batch_size // MIN_SAMPLES_PER_WORKER
@@ -239,7 +257,7 @@ def _count_least_ranks(settings: Mapping[str, Any], stored_workers: int | None) 
     """Return the workers and servers that a plan has on any machine. The ranks report mistakes."""
     if named := {name: settings[name] for name in ("strategy", "compress", "shard") if name in settings}:
         from manyhands.training.plan import Plan, PlanEnvironment, parse_strategy  # which imports torch
-        from manyhands.training.plan.default_workers import count_default_workers
+        from manyhands.training.plan.placement import count_default_workers
 
         with contextlib.suppress(BadInput):
             plan = Plan(**named)
@@ -330,3 +348,69 @@ class _InputCollector:
         self._import_paths = [
             get_host_path(root) for root in others if root != current and any(m.is_relative_to(root) for m in modules)
         ]
+
+
+def walk_folder(top: Path, outputs: Sequence[Path], report: Callable[[Path, str], None]) -> Iterator[Path]:
+    """Yield the files and the empty folders of ``top``, and ``report`` each entry that is left out with the reason.
+
+    The folders of development tools, virtual environments and the command's ``outputs`` are left out without that.
+    """
+    written, home = set(map(os.path.realpath, outputs)), os.path.realpath(Path.home())
+    visits: Counter[str] = Counter()
+
+    def walk(folder: Path, parents: tuple[str, ...]) -> Iterator[Path]:
+        real = os.path.realpath(folder)
+        visits[real] += 1
+        if any(Path(parent).is_relative_to(real) for parent in parents):
+            return report(folder, "a link to a folder that holds it")
+        if visits[real] > MAX_PATHS_PER_FOLDER and folder.is_symlink():
+            return report(folder, f"more than {MAX_PATHS_PER_FOLDER} paths lead to that folder")
+        try:
+            with os.scandir(folder) as entries:
+                is_plain = {entry.name: entry.is_file(follow_symlinks=False) for entry in entries}
+            names = sorted(name for name in is_plain if not (is_private(name) or _TOOL_ENTRY.fullmatch(name)))
+        except OSError as e:
+            return report(folder, str(e.strerror))
+        if real in written or (parents and "pyvenv.cfg" in names):
+            return None
+        if not names and real != os.getcwd():
+            yield folder
+        for name in names:
+            path = folder / name
+            if _PERSONAL_ENTRY.fullmatch(name) or (real == home and name.startswith(".")):
+                report(path, "it may hold credentials; to send it, name it with --send")
+            elif is_plain[name] or os.path.isfile(path):
+                yield path
+            elif os.path.isdir(path):
+                yield from walk(path, (*parents, real))
+            else:
+                report(path, "a broken link, or not a regular file")
+        return None
+
+    return walk(top, ())
+
+
+def read_variables(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variables for all hosts: those of ``--env``, and the options for messages to repeat."""
+    variables = {}
+    for entry in options.get("env", ()):
+        name, has_value, value = entry.partition("=")
+        if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII) or not (has_value or name in os.environ):
+            raise BadInput(f"--env {name}: give NAME=VALUE, or the NAME of a variable that is set here.")
+        variables[name] = value if has_value else os.environ[name]
+    # For messages that suggest a command; the values of variables may be secret.
+    repeated = [f"--send={path}" for path in options.get("send", ())] + [f"--env={name}" for name in variables]
+    repeated += [f"--hosts={options['hosts']}"] if os.path.isfile(options["hosts"]) else []
+    repeated += ["--any-network"] * ("any_network" in options)
+    if timeout_s := read_link_timeout_s(dict(os.environ) | variables):
+        variables[LINK_TIMEOUT_VARIABLE] = str(timeout_s)
+    return variables | {"MANYHANDS_HOST_OPTIONS": shlex.join(repeated)}
+
+
+def list_unsent_variables(code: Iterable[Path], sent: Mapping[str, str]) -> list[str]:
+    """Return the variables that are set here and read by the user's code, but are not among the ``sent`` ones."""
+    names: set[str] = set()
+    for file in (file for file in code if file.suffix == ".py"):
+        with contextlib.suppress(OSError):  # sending it reports that
+            names.update(b"".join(groups).decode() for groups in _READ.findall(file.read_bytes()))
+    return sorted(name for name in names - sent.keys() if name in os.environ and not _OWN_TO_HOSTS.fullmatch(name))

@@ -12,18 +12,16 @@ from typing import Any
 
 from manyhands._internal.host.identity import DEFAULT_WORKERS_VARIABLE
 from manyhands.cli import output
-from manyhands.cli.hosts.job import build_job, list_unsent_files
-from manyhands.cli.hosts.variables import list_unsent_variables
+from manyhands.cli.hosts.job import build_job, list_unsent_files, list_unsent_variables
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch import environment
 from manyhands.launch.hosts.attempt import AttemptResult
 from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder
 from manyhands.launch.hosts.files.names import format_names
 from manyhands.launch.hosts.job import TORCHRUN_VARIABLE
-from manyhands.launch.hosts.recovery import run_with_recovery
+from manyhands.launch.hosts.recovery import run_with_recovery, run_with_restarts
 from manyhands.launch.hosts.spec import parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
-from manyhands.launch.hosts.whole_restarts import run_with_restarts
 from manyhands.training.logging.status_files import record_end
 
 log = logging.getLogger(__name__)

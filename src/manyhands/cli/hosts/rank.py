@@ -18,10 +18,9 @@ from manyhands.cli.commands import run
 from manyhands.engine.autostart.launcher import list_python_words
 from manyhands.engine.autostart.record import StartRecord, format_cpus
 from manyhands.launch import environment
-from manyhands.launch.hosts.events import NOTICE_VARIABLE, notify_supervisor
+from manyhands.launch.hosts.events import NOTICE_VARIABLE, notify_supervisor, read_attempt
 from manyhands.launch.hosts.files.originals import find_original
 from manyhands.launch.hosts.job import PYTHON_OPTIONS_VARIABLE, REPORTS_VARIABLE, TORCHRUN_VARIABLE
-from manyhands.launch.hosts.restart import read_attempt
 from manyhands.launch.interruption import interrupt_on_sigterm
 
 _TRAINING_MODULES = "manyhands.training.preload", "manyhands.communication.transports.gloo.communicator"
@@ -98,7 +97,7 @@ def main(arguments: list[str]) -> int:
     """Execute the command, report an error to the supervisor instead of printing it, and return the exit status."""
     if arguments[0] == "run":
         return _become_script(options.parse(arguments))
-    from manyhands.communication.transports.torch_distributed.store_socket import confine_store
+    from manyhands.communication.transports.torch_distributed.rendezvous import confine_store
     from manyhands.launch.hosts.remote.failures import report_failure
     from manyhands.tasks.data.loaders.random_state import seed_all
 

@@ -14,8 +14,7 @@ from manyhands._internal.reports.formatting import MISSING_VALUE, format_bytes, 
 from manyhands._internal.reports.table import Table
 from manyhands._internal.reports.text_plot import plot_curve
 from manyhands.cli.watch.diagnosis import RunDiagnosis, format_duration
-from manyhands.cli.watch.logs import is_number
-from manyhands.cli.watch.snapshot import ENDED_STATES, RunSnapshot, WorkerRow
+from manyhands.cli.watch.snapshot import ENDED_STATES, RunSnapshot, WorkerRow, is_number
 from manyhands.errors import escape_controls
 
 MAX_EVENTS = 5

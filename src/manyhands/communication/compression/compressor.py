@@ -34,8 +34,7 @@ from manyhands._internal.registry import Reference, get_registry_name
 from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import compressors
-from manyhands.communication.compression.common.layout import VectorLayout
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.errors import BadInput
 

@@ -31,7 +31,6 @@ from torch import Tensor
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import threshold
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import SparseEntries
 from manyhands.communication.compression.common.sparse_entries import (
     Sparsifier,
@@ -41,7 +40,7 @@ from manyhands.communication.compression.common.sparse_entries import (
     pack,
     unpack,
 )
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper
 
 #: The fraction of values sent in the first quarter of a warm-up; each further quarter multiplies it by this again.

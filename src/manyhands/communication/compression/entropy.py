@@ -32,10 +32,9 @@ from manyhands.communication.compression.common.bits import (
     from_rice,
     to_rice,
 )
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot, SparseEntries
 from manyhands.communication.compression.common.sparse_entries import Sparsifier, check_indices
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Compressor, Paper, parse_compressor
 from manyhands.communication.compression.strom import SIGN_BIT, Strom
 from manyhands.communication.compression.top_k import TopK

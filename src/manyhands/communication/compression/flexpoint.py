@@ -30,9 +30,8 @@ from torch import Tensor
 
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.communication.compression.common.bits import as_payload
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot, check_length
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper
 from manyhands.errors import DamagedPayload
 

@@ -22,9 +22,8 @@ from torch import Tensor
 
 from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot, check_length
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Compressor, Paper, SubtractSent
 from manyhands.errors import DamagedPayload
 

@@ -19,9 +19,8 @@ from torch import Tensor
 
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands.communication.compression.common.bits import as_payload
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper
 
 MAX_LEVEL = 127

@@ -25,9 +25,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.communication.compression.common.bits import add_where_, as_payload
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper
 
 

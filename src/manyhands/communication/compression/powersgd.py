@@ -30,8 +30,7 @@ from torch import Tensor
 
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import CollectiveCall, Compressor, Paper, SubtractSent
 
 

@@ -31,10 +31,9 @@ from torch import Tensor
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.compression.common import bits
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot, check_finite, check_length
 from manyhands.communication.compression.common.sparse_entries import MAX_NUMEL, check_indices
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper
 from manyhands.errors import DamagedPayload
 

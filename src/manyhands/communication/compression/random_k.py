@@ -30,9 +30,8 @@ from torch import Tensor
 
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.sparse_entries import check_ratio, count_entries
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Compressor, Paper, SubtractSent
 
 

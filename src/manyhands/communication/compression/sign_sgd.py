@@ -27,9 +27,8 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.bits import as_payload
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper, SubtractSent
 
 

@@ -32,7 +32,6 @@ from torch import Tensor
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common import bits
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import SparseEntries
 from manyhands.communication.compression.common.sparse_entries import (
     Sparsifier,
@@ -40,7 +39,7 @@ from manyhands.communication.compression.common.sparse_entries import (
     check_ratio,
     count_entries,
 )
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper
 
 

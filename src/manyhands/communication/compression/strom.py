@@ -30,10 +30,9 @@ from torch import Tensor
 
 from manyhands._internal.number_checks import is_positive
 from manyhands.communication.compression.common.bits import as_payload
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import SparseEntries
 from manyhands.communication.compression.common.sparse_entries import Sparsifier, check_indices, find_above_threshold
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.threshold import HEADER_B, choose_threshold, compute_density, read_threshold
 from manyhands.errors import DamagedPayload

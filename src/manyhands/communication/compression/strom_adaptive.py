@@ -33,10 +33,9 @@ from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import strom
 from manyhands.communication.compression.common.bits import as_payload, from_signed_planes, planes_B, to_signed_planes
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import SparseEntries, check_length
 from manyhands.communication.compression.common.sparse_entries import Sparsifier, check_ratio
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper
 from manyhands.communication.compression.threshold import HEADER_B, choose_threshold, compute_density, read_threshold
 

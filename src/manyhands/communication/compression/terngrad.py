@@ -35,9 +35,8 @@ from manyhands.communication.compression.common.bits import (
     split_into_chunks,
     to_signed_planes,
 )
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import CollectiveCall, ExchangeCost, Paper, SubtractSent
 from manyhands.communication.counting import compute_reference_bytes
 

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands._internal.number_checks import is_positive
-from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.errors import DamagedPayload
 
 #: The bytes of a threshold at the head of a payload.

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import SparseEntries, check_length
 from manyhands.communication.compression.common.sparse_entries import (
     Sparsifier,
@@ -26,7 +25,7 @@ from manyhands.communication.compression.common.sparse_entries import (
     pack,
     unpack,
 )
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Paper
 
 

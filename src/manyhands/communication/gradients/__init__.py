@@ -1,8 +1,7 @@
 """Averages buckets of gradients between machines during the backward pass, each in its smallest exact form.
 
-exchange     takes the buckets of one model, for DDP's hook and for `synchronous`
+exchange     takes the buckets of one model, for DDP's hook and for `synchronous`; skips zero rows
 mean         the ranks' weights in one step, and the mean of values that travel as they are
-rows         of an embedding's gradient, the rows that are not zero
 factors      of a large layer with a small batch, what its gradient is computed from
 compressed   takes the buckets instead, if the user has chosen a compressor
 

@@ -11,8 +11,7 @@ from torch import Tensor
 
 from manyhands.communication.background import BackgroundJob, BackgroundQueue
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.communication.gradients.mean import StepMean, weigh_
 

@@ -7,9 +7,8 @@ workspace        keeps what a trial or a dry run writes apart from the user's fi
 script_end       tells a worker's job how its script has ended
 data_parallel    notices DistributedDataParallel
 compiler_import  keeps torch's compiler from loading until something uses it
-self_test        tries the engine and its patches on an untested release of torch
-children         lets child processes publish their reports, and count each other
-core_shares      divides the cores among the processes and threads that train
+selftest         tries the engine and its patches on an untested release of torch
+children         lets child processes publish their reports, and share the cores
 reports          joins those reports
 tracebacks       keeps the engine out of the tracebacks of uncaught errors
 """

@@ -1,15 +1,13 @@
 """Runs a script that was written for a GPU on the CPU, by translating what it asks of CUDA.
 
-    table        what is patched, and by what
+    translations what is patched, and by what
     callers      who has made a request, and the counts for the report
-    classes      patches of classes and modules that keep their identity
-    names        the names of CUDA that the table lacks
+    names        the names of CUDA that have no translation
     devices      moves between devices, and the functions that take a device
     generators   the GPU's random numbers
     shuffles     the host's shuffles, apart from those
     runtime      streams, events, and the properties and memory of devices
-    precision    autocast
-    kernels      dtypes for which only CUDA has kernels
+    precision    autocast, and dtypes for which only CUDA has kernels
     attention    attention kernels and FlexAttention
     collectives  NCCL
     parallel     DataParallel and SyncBatchNorm

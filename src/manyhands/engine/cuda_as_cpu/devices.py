@@ -20,7 +20,7 @@ from torch.compiler import is_compiling
 from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner
 from manyhands._internal.torch_compat.devices import DEVICE_MODE_PATH
 from manyhands._internal.torch_compat.modes import list_function_modes, without_function_modes
-from manyhands._internal.torch_compat.storages import has_storage
+from manyhands._internal.torch_compat.tensors import has_storage
 from manyhands.engine.cuda_as_cpu import generators, precision, runtime, shuffles
 from manyhands.engine.cuda_as_cpu.callers import count, find_caller, is_script
 from manyhands.engine.cuda_as_cpu.collectives import draw_shard

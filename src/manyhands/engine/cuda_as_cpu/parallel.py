@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.patching import disable_compile_tracing
-from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.modules import BatchNormBase
 from manyhands.engine.cuda_as_cpu.callers import count
 from manyhands.engine.tape import interception
 

@@ -6,6 +6,7 @@ tensor on it gets the CPU's autocast, which then also computes in float32 what C
 
 from __future__ import annotations
 
+import functools
 import sys
 import threading
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from manyhands._internal.torch_compat.contexts import is_in_custom_function, sav
 from manyhands._internal.torch_compat.devices import ANTIALIASED_UPSAMPLINGS, CODE_GENERATOR
 from manyhands.engine.cuda_as_cpu.callers import count
 from manyhands.engine.operators import half_precision
+from manyhands.engine.operators.half_precision import HALF_DTYPES
 
 #: These overflow in half precision, lose too much, or reject mixed types.
 _IN_FLOAT32 = (
@@ -31,6 +33,8 @@ _IN_FLOAT32 = (
 )
 #: These reject mixed types.
 _IN_WIDEST = "mv", "addmv", "dot", "scatter_add", "index_put", "bilinear", "tensordot", "cross"
+_LABEL = "dtypes of CUDA's kernels"
+_WITHOUT_HALF = (*ANTIALIASED_UPSAMPLINGS, "avg_pool3d", "multi_margin_loss")
 
 
 class _State(threading.local):
@@ -145,4 +149,36 @@ def _run_in_widest(run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any
 
 _hooks = OperatorHooks(
     dict.fromkeys(_IN_FLOAT32, _run_in_float32) | dict.fromkeys(_IN_WIDEST, _run_in_widest), "AutocastCPU"
+)
+
+
+def _run_widened(run: Callable[..., Tensor], x: Tensor, /, *args: Any, **kwargs: Any) -> Tensor:
+    if x.dtype not in HALF_DTYPES:
+        return run(x, *args, **kwargs)
+    count(_LABEL)
+    return run(*widen([x, *args]), **kwargs).to(x.dtype)
+
+
+def count_values(original: Callable[..., Tensor], /, input: Tensor, *args: Any, out: Any = None, **kwargs: Any) -> Any:
+    """Do what `torch.histc` does. The compiler rejects integers before a hook could see them."""
+    if type(input) is not Tensor or input.is_floating_point():
+        return original(input, *args, **kwargs) if out is None else original(input, *args, out=out, **kwargs)
+    count(_LABEL)
+    counts = original(input.double(), *args, **kwargs).to(input.dtype)
+    return counts if out is None else out.resize_as_(counts).copy_(counts)
+
+
+def _multiply(product: Callable[..., Tensor], _: Any, /, *args: Any, **kwargs: Any) -> Tensor:
+    count(_LABEL)
+    *factors, dtype = args
+    with torch.autocast("cpu", enabled=False):
+        return product(*widen(factors), **kwargs).to(dtype)
+
+
+hooks = OperatorHooks(
+    {name: _run_widened for forward in _WITHOUT_HALF for name in (forward, f"{forward}_backward")}
+    | {
+        f"{x.__name__}.dtype": functools.partial(_multiply, x)
+        for x in (torch.mm, torch.bmm, torch.addmm, torch.baddbmm)
+    }
 )

@@ -17,8 +17,8 @@ import torch
 from torch.compiler import is_compiling
 
 from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner, get_owner, iter_frames
+from manyhands._internal.host.cpus import get_processor_name
 from manyhands._internal.host.process_memory import get_peak_B, get_resident_B
-from manyhands._internal.host.processor import get_processor_name
 from manyhands._internal.host.quota import get_usable_memory_B
 from manyhands._internal.torch_compat.devices import mark_constant
 from manyhands.engine.cuda_as_cpu.callers import count, find_caller, is_script

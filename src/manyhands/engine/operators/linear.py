@@ -27,8 +27,8 @@ from manyhands.engine.operators.bindings.kernels import (
     can_compute,
     is_plain,
     is_torch_tracing,
+    multiply,
 )
-from manyhands.engine.operators.bindings.products import multiply
 from manyhands.engine.operators.operator import TORCH, Operator, can_replace_torch
 
 BLOCKED, INT8 = "blocked", "int8"

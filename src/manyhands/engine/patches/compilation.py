@@ -1,7 +1,7 @@
 """Lets the engine serve `torch.compile` on the CPU, where compiling takes a minute and a replay is faster anyway.
 
 The script gets torch's own wrapper. Only its call is routed: to the plain Python, which the engine can follow, and to
-the compiled code once that has been in vain for a while. A backend that the script has named is left alone. Where no
+the compiled code once no program has run for a while. A backend that the script has named is left alone. Where no
 C++ compiler works, the plain Python stays.
 """
 
@@ -39,7 +39,7 @@ from manyhands.engine.tape.follow.follower import Follower
 log = logging.getLogger(__name__)
 
 #: The number of steps in a row, or calls outside a step, without a program after which code is compiled.
-MAX_VAIN_STEPS = 32
+MAX_MISSES = 32
 #: An update calls its helpers for each parameter. This is how many calls between replayed steps count as one step.
 CALLS_PER_UPDATE = 256
 #: Only the compiler has most operators for these, so code that gets them is compiled at once.
@@ -47,10 +47,10 @@ _COMPILED_DTYPES = torch.uint16, torch.uint32, torch.uint64
 
 
 @dataclass
-class _Trial:
+class _CallHistory:
     """How the calls of one function have fared, either with gradients or without."""
 
-    vain_steps: float = 0
+    misses: float = 0
     last_step: int = -1
     #: How many steps had been native at its last call.
     native_steps: int = 0
@@ -93,19 +93,19 @@ class CompiledCode:
     def _route(self, compiled: Callable[..., Any]) -> Callable[..., Any]:
         if (plain := find_uncompiled(compiled)) is None:
             return compiled
-        trials = [_Trial(vain_steps=MAX_VAIN_STEPS if _is_flex_attention(plain) else 0) for _ in range(2)]
+        histories = [_CallHistory(misses=MAX_MISSES if _is_flex_attention(plain) else 0) for _ in range(2)]
 
         def routed(*args: Any, **kwargs: Any) -> Any:
             if is_under_compiler():  # which takes the function, as it does where it can inline the call
                 return plain(*args, **kwargs)
-            trial, follower = trials[torch.is_grad_enabled()], self._get_follower()
-            if follower is None or _is_compiled(trial, (args, kwargs)):
+            history, follower = histories[torch.is_grad_enabled()], self._get_follower()
+            if follower is None or _is_compiled(history, (args, kwargs)):
                 return compiled(*args, **kwargs)
             progress, evaluations = _count_native(follower), follower.statistics.torch_evaluations.total()
             result = plain(*args, **kwargs)
             has_evaluated = follower.statistics.torch_evaluations.total() != evaluations
             _judge_call(
-                trial, follower, has_progressed=_count_native(follower) != progress, has_evaluated=has_evaluated
+                history, follower, has_progressed=_count_native(follower) != progress, has_evaluated=has_evaluated
             )
             return result
 
@@ -131,20 +131,20 @@ def _can_compile() -> bool:
     return not problem
 
 
-def _is_compiled(trial: _Trial, arguments: Any) -> bool:
-    if not trial.calls:
+def _is_compiled(history: _CallHistory, arguments: Any) -> bool:
+    if not history.calls:
         with without_function_modes():
             tensors = list_tensors(arguments)
-            trial.is_compiled = not all(x.is_cpu for x in tensors)
+            history.is_compiled = not all(x.is_cpu for x in tensors)
             if any(x.dtype in _COMPILED_DTYPES for x in tensors):
-                trial.vain_steps = MAX_VAIN_STEPS
-    trial.calls += 1
+                history.misses = MAX_MISSES
+    history.calls += 1
     if is_in_backward() and torch.is_grad_enabled():
-        trial.may_repeat = False
-    elif not trial.may_repeat:
-        trial.is_compiled |= trial.vain_steps >= MAX_VAIN_STEPS and _can_compile()
-        trial.may_repeat = torch.is_grad_enabled() and saved_tensors_hooks() is not None
-    return trial.is_compiled
+        history.may_repeat = False
+    elif not history.may_repeat:
+        history.is_compiled |= history.misses >= MAX_MISSES and _can_compile()
+        history.may_repeat = torch.is_grad_enabled() and saved_tensors_hooks() is not None
+    return history.is_compiled
 
 
 def _count_native(follower: Follower) -> int:
@@ -152,17 +152,17 @@ def _count_native(follower: Follower) -> int:
     return statistics.native_steps + statistics.native_evaluations + statistics.native_updates
 
 
-def _judge_call(trial: _Trial, follower: Follower, *, has_progressed: bool, has_evaluated: bool) -> None:
+def _judge_call(history: _CallHistory, follower: Follower, *, has_progressed: bool, has_evaluated: bool) -> None:
     follower.statistics.uncompiled_calls += 1
     step = follower.step if follower.is_in_step else None
     if has_progressed or (step is not None and (step.tape is not None or step.native_calls)):
-        trial.vain_steps = 0
+        history.misses = 0
     elif step is None and not (follower.passing_thread or is_in_backward()):
         if has_evaluated or not (native_steps := follower.statistics.native_steps):
-            trial.vain_steps += 1
-        elif trial.native_steps == native_steps:
-            trial.vain_steps += 1 / CALLS_PER_UPDATE
+            history.misses += 1
+        elif history.native_steps == native_steps:
+            history.misses += 1 / CALLS_PER_UPDATE
         else:
-            trial.vain_steps, trial.native_steps = 0, native_steps
-    elif trial.last_step != (number := follower.early.steps + follower.statistics.torch_evaluations.total()):
-        trial.vain_steps, trial.last_step = trial.vain_steps + 1, number
+            history.misses, history.native_steps = 0, native_steps
+    elif history.last_step != (number := follower.early.steps + follower.statistics.torch_evaluations.total()):
+        history.misses, history.last_step = history.misses + 1, number

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import weakref
 from collections.abc import Callable, Collection
 from typing import Any
@@ -24,11 +25,22 @@ from manyhands._internal.torch_compat.modules import (
     own_children,
 )
 from manyhands._internal.torch_lookup import explain_missing
+from manyhands.engine.operators.bindings import library
 from manyhands.engine.operators.bindings.kernels import is_torch_tracing
 from manyhands.engine.operators.common.class_swap import is_replaceable
 from manyhands.engine.operators.operator import Operator
-from manyhands.engine.tape.follow.single_calls import table
-from manyhands.engine.tape.follow.single_calls.products import MIN_LINEAR_WEIGHTS, LargeProducts, list_large_weights
+from manyhands.engine.tape.follow.single_calls import dispatch
+from manyhands.engine.tape.follow.single_calls.products import (
+    MIN_LINEAR_WEIGHTS,
+    GradientLookup,
+    LargeProducts,
+    list_large_weights,
+)
+
+log = logging.getLogger(__name__)
+
+#: For each started list of layers, what `stop_stage_layers` undoes.
+_CLEANUPS: weakref.WeakKeyDictionary[nn.Module, contextlib.ExitStack] = weakref.WeakKeyDictionary()
 
 
 def use_native_layers(
@@ -88,5 +100,26 @@ class _LayerMode(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        native = table.choose(func, args, kwargs, self._products)
+        native = dispatch.choose(func, args, kwargs, self._products)
         return func(*args, **kwargs) if native is None else native.run()
+
+
+def start_stage_layers(layers: nn.ModuleList, find_gradient: GradientLookup | None, *, native: bool) -> None:
+    """Speed up single ``layers`` of a stage, while ``layers`` lives.
+
+    Large weights add their gradients in place (see `LargeProducts`); if ``native``, layers use native kernels.
+    """
+    if native and library.load() is None:
+        log.warning("engine=native: torch computes this stage, since %s", library.explain_missing())
+        return
+    cleanup = _CLEANUPS[layers] = contextlib.ExitStack()
+    weakref.finalize(layers, cleanup.close).atexit = False
+    cleanup.enter_context(use_native_layers(layers, LargeProducts(find_gradient, is_native=native)))
+
+
+def stop_stage_layers(model: nn.Module) -> None:
+    """Undo `start_stage_layers` for all pipeline stages of ``model``."""
+    own = set(model.modules())
+    for layers in list(_CLEANUPS):
+        if not own.isdisjoint(layers.modules()):
+            _CLEANUPS.pop(layers).close()

@@ -27,8 +27,9 @@ from torch.optim import Optimizer, lr_scheduler
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import is_route, wrap_method
-from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.shortcuts import is_enabled
+from manyhands._internal.tensor_trees import is_parameter_type
+from manyhands._internal.torch_compat.contexts import is_profiling
 from manyhands._internal.torch_compat.modes import function_mode_count, without_function_modes
 from manyhands._internal.torch_compat.optimizers import (
     GLOBAL_STEP_HOOK_TABLES,
@@ -37,7 +38,6 @@ from manyhands._internal.torch_compat.optimizers import (
     list_step_hooks,
     mark_stepped,
 )
-from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands._internal.torch_compat.tensors import increment_versions
 from manyhands._internal.torch_times import TorchTime
 from manyhands.engine.operators.bindings import library, updates

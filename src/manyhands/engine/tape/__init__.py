@@ -30,12 +30,16 @@ from manyhands.engine.tape.ir.memory import make_untracked_alias
 from manyhands.engine.tape.ir.reasons import BACKWARD_ARGUMENTS, Reason
 from manyhands.engine.tape.policy.ledger import slow_step_listeners
 from manyhands.engine.tape.replay.factors import MIN_FACTORED_B
-from manyhands.engine.tape.replay.gradients import GradientBuffers, observe_gradient
-from manyhands.engine.tape.replay.native_pass import NativePass
-from manyhands.engine.tape.replay.reducers import FactorListener, mark_early, unmark_early
+from manyhands.engine.tape.replay.gradients import (
+    FactorListener,
+    GradientBuffers,
+    mark_early,
+    observe_gradient,
+    unmark_early,
+)
 from manyhands.engine.tape.replay.regions.nodes import NativeRegion
 from manyhands.engine.tape.replay.step_policy import REPEATABLE, WEIGHTED
-from manyhands.engine.tape.replay.steps import MAX_IDLE_ARENA_B
+from manyhands.engine.tape.replay.steps import MAX_IDLE_ARENA_B, NativePass
 from manyhands.engine.tape.trace.graph import UnreadableValue, iter_nodes, output_shape, saved_value
 
 __all__ = [

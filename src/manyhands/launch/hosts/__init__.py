@@ -11,7 +11,7 @@ checks, links      what is compared and tried before the start
 files/             the files that go to the hosts, between them, and back
 attempt, events    one start of all ranks, and what they report
 detached           the record by which a later command takes over
-recovery           the loop around attempts, with `host_pool`, `saved_work` and `restart`
+recovery           the loop around attempts, with `host_pool`
 remote/            what runs on a host
 
 Ranks run the same command and talk to each other only through torch.distributed; ssh carries output, files and

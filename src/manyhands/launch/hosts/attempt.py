@@ -1,6 +1,6 @@
 """One start of all ranks on some hosts: show their output, pass on signals, and find out how it has ended.
 
-Ranks send these notices, besides those of `restart`:
+Ranks send these notices, besides those of `events`:
 
 failure   an error, see `remote.failures`
 suspect   the same for an error that a script may still catch; it counts only if a failure follows

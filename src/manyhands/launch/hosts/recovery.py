@@ -11,23 +11,25 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import os
 import secrets
+import shlex
 import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.attempt import AttemptResult
 from manyhands.launch.hosts.connection import HostConnection
-from manyhands.launch.hosts.events import HostEvent, RankNotice
+from manyhands.launch.hosts.events import AttemptContext, HostEvent, RankNotice
 from manyhands.launch.hosts.host_pool import HostPool, choose_hosts_to_drop
-from manyhands.launch.hosts.restart import AttemptContext
-from manyhands.launch.hosts.saved_work import SavedStep, SavedWork
+from manyhands.launch.hosts.job import HostJob
+from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.supervisor import HostSupervisor
 
 log = logging.getLogger(__name__)
@@ -346,3 +348,123 @@ class RestartLoop:
 
 def _format_hosts(names: Sequence[str]) -> str:
     return f"host{'s' if len(names) > 1 else ''} {', '.join(names)}"
+
+
+class SavedStep(NamedTuple):
+    """The newest checkpoint of a run, in a folder that is named as the ranks name it."""
+
+    step: int
+    folder: str
+
+
+@dataclass
+class SavedWork:
+    """The checkpoints that all attempts of a command have written, and the folders from which the ranks continue."""
+
+    job: HostJob
+    newest: SavedStep | None = None
+    #: The highest step that this command has saved in each folder.
+    steps: dict[str, int] = field(default_factory=dict)
+    #: The folders of `mh.train`, which continues from them by itself.
+    run_folders: set[str] = field(default_factory=set)
+    #: The folders that a script has given to ``worker.load``.
+    loaded_folders: set[str] = field(default_factory=set)
+
+    def record(self, notice: RankNotice) -> bool:
+        """Take note of what a rank has saved or loaded; return whether it has saved a step that none had before."""
+        if notice.kind not in ("training", "loaded", "saved") or notice.values.get("folder") is None:
+            return False
+        folder = os.path.normpath(notice.values["folder"])
+        step: int = notice.values["step"]
+        if notice.kind != "saved":
+            (self.run_folders if notice.kind == "training" else self.loaded_folders).add(folder)
+            if step and not self.steps:
+                self.newest = SavedStep(step, folder)
+            return False
+        self.newest = SavedStep(step, folder)
+        is_new = step > self.steps.get(folder, -1)
+        self.steps[folder] = max(step, self.steps.get(folder, -1))
+        return is_new
+
+    def is_resumable(self, folder: str) -> bool:
+        """Return whether the ranks are known to continue from ``folder`` when they are started again."""
+        return os.path.normpath(folder) in self.run_folders | self.loaded_folders
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether there are checkpoints, but none in a folder that the ranks have been seen to continue from."""
+        return bool(self.steps) and not any(map(self.is_resumable, self.steps))
+
+    def describe_start(self) -> str:
+        """Return from where a restart continues, as the end of a sentence."""
+        if self.is_abandoned:
+            return "if the script now loads its checkpoint"
+        if self.newest is not None:
+            return "from its newest checkpoint"
+        if self.job.command == "run":
+            return "from the script's beginning, with the files that it has written"
+        if self.job.out is None:
+            return "from the beginning, because it has no --out"
+        return "from the beginning, because there is no checkpoint yet"
+
+    def describe_newest(self, hosts: str) -> str:
+        """Return sentences on the newest checkpoint, which ``hosts`` have, and how to continue; empty without one."""
+        if self.newest is None:
+            return ""
+        step, folder = self.newest
+        where = f"The last checkpoint is step {step} in {folder}, on {hosts}."
+        if self.is_abandoned:
+            line = f"worker.load({folder!r}, missing_ok=True)"
+            return f"{where} To continue, add `{line}` after worker.prepare(), and repeat the command."
+        flag = ["--resume"] * (self.job.command == "train" and "--resume" not in self.job.arguments)
+        words = ["manyhands", self.job.command, "--hosts", self.job.hosts, *flag, *self.job.arguments]
+        return f"{where} To continue: {shlex.join(words)}"
+
+
+# -- whole restarts ----------------------------------------------------------------------------------------------------
+# Restart a script that is written for torchrun. It finds its own snapshot, as it would there.
+#
+# It needs all of its hosts: on fewer ranks it would silently train with a smaller batch.
+
+
+def run_with_restarts(supervisor: HostSupervisor, loop: Mapping[str, Any]) -> AttemptResult:
+    """Run attempts until one is done or interrupted, or the ``max_restarts`` of ``loop`` are used up."""
+    pool, detached = HostPool(supervisor, time.monotonic), supervisor.detached
+    is_asked = loop["max_restarts"] is not None
+    count, most = loop.get("restarts", 0), loop["max_restarts"] if is_asked else MAX_FRUITLESS_RESTARTS
+    while True:
+        if detached is not None:
+            detached.loop["restarts"] = count
+        result = supervisor.run_once({"TORCHELASTIC_RESTART_COUNT": str(count), "TORCHELASTIC_MAX_RESTARTS": str(most)})
+        if count >= most or not _calls_for_restart(result, is_asked=is_asked) or (detached and detached.wants_stop()):
+            return result
+        cause = result.cause.rstrip(".")
+        if not _wait_for_all(pool, supervisor, cause):
+            return dataclasses.replace(result, cause=f"{cause}. A script for torchrun restarts only on all its hosts.")
+        count += 1
+        log.warning("restart %d of at most %d: %s", count, most, cause)
+
+
+def _calls_for_restart(result: AttemptResult, *, is_asked: bool) -> bool:
+    """Return whether to start again. Unless the user has asked, that takes a lost host or link or a killed worker."""
+    if result.outcome in ("done", "interrupted"):
+        return False
+    if result.outcome == "failed" and not result.lost:
+        return is_asked and result.error_class != BadInput.__name__
+    # Such a host may have finished before it was switched off, and a new start would overwrite its results.
+    return is_asked or NO_SESSION not in result.cause
+
+
+def _wait_for_all(pool: HostPool, supervisor: HostSupervisor, cause: str) -> bool:
+    deadline = None
+    while deadline is None or time.monotonic() < deadline:
+        pool.poll()
+        if assigned := pool.assign_ranks(pool.list_connected(), [pool.full_size]):
+            hosts = pool.prepare_connections(assigned)
+            if len(hosts) == 1 or not supervisor.find_broken_links(hosts).result():
+                return True
+        if deadline is None:
+            deadline = time.monotonic() + RETURN_TIMEOUT_S
+            log.warning("%s; waiting up to %.0f s for hosts to return", cause, RETURN_TIMEOUT_S)
+        time.sleep(POLL_INTERVAL_S)
+    return False

@@ -26,8 +26,8 @@ from manyhands.launch.hosts.detached import DetachedRun, describe_job
 from manyhands.launch.hosts.events import HostEvent, RankOutput
 from manyhands.launch.hosts.files.command import CommandFiles
 from manyhands.launch.hosts.job import HostJob
-from manyhands.launch.hosts.outage import OutageWatch
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
+from manyhands.launch.hosts.session import OutageWatch
 from manyhands.launch.hosts.spec import HostSpec
 from manyhands.launch.supervision.output import write_stream
 

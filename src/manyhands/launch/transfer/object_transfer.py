@@ -13,12 +13,14 @@ small for them, as in a container; the launcher then keeps a second copy.
 
 from __future__ import annotations
 
+import copyreg
 import io
 import mmap
 import os
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
@@ -30,7 +32,7 @@ from torch.nn.utils import parametrize
 from manyhands._internal.host import memory_file, quota, system
 from manyhands._internal.torch_compat.autograd import gradient_hooks
 from manyhands._internal.torch_compat.modules import BUFFER_TABLE, LOAD_PRE_HOOKS, PARAMETER_TABLE
-from manyhands._internal.torch_compat.storages import share_storage
+from manyhands._internal.torch_compat.tensors import share_storage
 from manyhands.tasks.models.factory import register_gradient_hooks
 
 #: Tensors from this size on are not copied but get a descriptor, up to this many of them.
@@ -38,6 +40,7 @@ MIN_SHARED_TENSOR_B, MAX_DESCRIPTORS = 2**20, 64
 
 #: While objects arrive, ``files`` holds their storages (`_ArrivingFiles`).
 _arriving = threading.local()
+_counterparts: ContextVar[Mapping[str, Any]] = ContextVar("counterparts")
 
 
 class PackedObjects:
@@ -246,3 +249,38 @@ def _rebuild_parametrized(plain: type[nn.Module], names: Sequence[str]) -> nn.Mo
         parametrize.register_parametrization(module, name, nn.Identity())
     vars(module).clear()
     return module
+
+
+# -- object migration --------------------------------------------------------------------------------------------------
+# Move Python objects such as callbacks, with their current state, from a worker to the worker that replaces it.
+#
+# The bytes pass only through the pipes that both have inherited from their launcher, as live objects do when a worker
+# starts. The launcher does not unpack them, and they are never written to a file.
+
+
+def pack(value: Any, staying: Mapping[str, Any]) -> Tensor:
+    """Serialize ``value``; objects in ``staying``, of which the receiver has its own, are stored only by name."""
+    names = {id(part): name for name, part in staying.items()}
+
+    class Packer(ForkingPickler):
+        def reducer_override(self, obj: Any) -> Any:
+            return (_get_counterpart, (names[id(obj)],)) if id(obj) in names else NotImplemented
+
+    stream = io.BytesIO()
+    packer = Packer(stream)
+    packer.dispatch_table = copyreg.dispatch_table  # tensors by value: a descriptor would end with this process
+    packer.dump(value)
+    return torch.frombuffer(bytearray(stream.getvalue()), dtype=torch.uint8)
+
+
+def unpack(packed: Tensor, counterparts: Mapping[str, Any]) -> Any:
+    """Deserialize the result of `pack`, substituting ``counterparts`` for the objects stored by name."""
+    token = _counterparts.set(counterparts)
+    try:
+        return ForkingPickler.loads(packed.numpy().tobytes())
+    finally:
+        _counterparts.reset(token)
+
+
+def _get_counterpart(name: str) -> Any:
+    return _counterparts.get()[name]

@@ -16,11 +16,9 @@ from manyhands.parallel.interfaces.buffer import (
 )
 from manyhands.parallel.interfaces.measurement import Measurement, Spread, StepParts
 from manyhands.parallel.interfaces.replica import BUCKET_B, Batch, GradientReadyHook, Piece, Replica, StateSlice
-from manyhands.parallel.interfaces.strategy import Parameters, Strategy, Worker
+from manyhands.parallel.interfaces.strategy import Parameters, Strategy, Traffic, Worker
 from manyhands.parallel.interfaces.tensors import from_wire, is_finite, slice_samples, to_wire
-from manyhands.parallel.interfaces.traffic import Traffic
-from manyhands.parallel.interfaces.traits.pattern import Exchange, Partners
-from manyhands.parallel.interfaces.traits.planning import PlanContext
+from manyhands.parallel.interfaces.traits import Exchange, Partners, PlanContext
 
 __all__ = [
     "BUCKET_B",

@@ -11,8 +11,7 @@ from torch import Tensor, nn
 
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.kernels import foreach_copy_
-from manyhands._internal.torch_compat.layers import NormBase
-from manyhands._internal.torch_compat.modules import EXTRA_STATE_KEY, own_buffers
+from manyhands._internal.torch_compat.modules import EXTRA_STATE_KEY, NormBase, own_buffers
 
 #: How a buffer is used.
 #: - ``statistic``: a normalization keeps it for evaluations, each worker from its own samples; training never reads it.

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.parallel.interfaces.block import Block
 from manyhands.parallel.interfaces.buffer import BufferRef

@@ -1,4 +1,4 @@
-"""The two classes that make a strategy: `Strategy` describes it, and `Worker` runs it on one rank.
+"""`Strategy` describes a strategy and the `Traffic` that it sends, and `Worker` runs it on one rank.
 
 A new strategy sets `Strategy.name` and implements `Strategy.start`, `Strategy.traffic` and `Worker.step`. All else has
 a default. The base classes in `traits` group these defaults by topic.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
 from torch import Tensor
@@ -19,13 +19,14 @@ from manyhands._internal.registry import Reference, get_registry_name
 from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.parallel.interfaces.replica import Batch, Replica
-from manyhands.parallel.interfaces.traffic import Traffic
-from manyhands.parallel.interfaces.traits.capabilities import Capabilities
-from manyhands.parallel.interfaces.traits.guarantees import Guarantees
-from manyhands.parallel.interfaces.traits.hints import MessageHints
-from manyhands.parallel.interfaces.traits.planning import PlanHooks
-from manyhands.parallel.interfaces.traits.recovery import RecoveryHooks
-from manyhands.parallel.interfaces.traits.servers import ServerRequirements
+from manyhands.parallel.interfaces.traits import (
+    Capabilities,
+    Guarantees,
+    MessageHints,
+    PlanHooks,
+    RecoveryHooks,
+    ServerRequirements,
+)
 
 #: One flat tensor for each of `Replica.pieces`, in the same order.
 Parameters = tuple[Tensor, ...]
@@ -103,3 +104,55 @@ class Worker(RecoveryHooks, ABC):
         """Restore a `state_dict` of the same rank."""
         if state:
             raise ValueError(f"{type(self).__name__} keeps no state, but was given {sorted(state)}")
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """The payload bytes and messages that one rank sends per exchange, assuming each collective's reference algorithm.
+
+    Workers exchange in the steps ``first``, ``first + every``, … (the first step is 1; ``first=0`` means ``every``: at
+    the end of each period). ``also`` holds exchanges of other periods; traffics can be added.
+
+        Traffic(100, 2, every=16).sent_B_in(steps=40) == 200
+    """
+
+    sent_B: int = 0
+    messages: int = 0
+    every: int = 1
+    first: int = 0
+    also: tuple[Traffic, ...] = ()
+
+    def __add__(self, other: Traffic) -> Traffic:
+        parts = [*self._split_by_period(), *other._split_by_period()]
+        periods = dict.fromkeys((part.every, part._first_step) for part in parts if part.sent_B or part.messages)
+        joined = [
+            Traffic(sum(p.sent_B for p in parts_of_period), sum(p.messages for p in parts_of_period), every, first)
+            for every, first in periods
+            for parts_of_period in [[p for p in parts if (p.every, p._first_step) == (every, first)]]
+        ]
+        return replace(joined[0], also=tuple(joined[1:])) if joined else Traffic()
+
+    @property
+    def sent_B_per_step(self) -> float:
+        """The mean number of bytes per step over a long run."""
+        return sum(part.sent_B / part.every for part in self._split_by_period())
+
+    def sent_B_in(self, steps: int, *, after: int = 0) -> int:
+        """Return the bytes sent in the ``steps`` steps that follow the first ``after``."""
+        return sum(part.sent_B * part._count_exchanges(steps, after) for part in self._split_by_period())
+
+    def messages_in(self, steps: int, *, after: int = 0) -> int:
+        """Return the messages sent in the ``steps`` steps that follow the first ``after``."""
+        return sum(part.messages * part._count_exchanges(steps, after) for part in self._split_by_period())
+
+    @property
+    def _first_step(self) -> int:
+        return self.first or self.every
+
+    def _split_by_period(self) -> tuple[Traffic, ...]:
+        return (replace(self, also=()), *self.also)
+
+    def _count_exchanges(self, steps: int, after: int) -> int:
+        """Return the number of exchanges in the ``steps`` training steps that follow step number ``after``."""
+        counts = [max(0, (last - self._first_step) // self.every + 1) for last in (after + steps, after)]
+        return counts[0] - counts[1]

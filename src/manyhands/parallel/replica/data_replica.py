@@ -25,11 +25,10 @@ from torch import Tensor, nn
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.modules import own_buffers
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import Compressor
-from manyhands.communication.gradients.exchange import GradientExchange, choose_bucket_B
+from manyhands.communication.gradients.exchange import GradientExchange, choose_bucket_B, find_tables
 from manyhands.communication.gradients.factors import Factors
-from manyhands.communication.gradients.rows import find_tables
 from manyhands.engine import engines
 from manyhands.engine.engine import ForwardWithLoss
 from manyhands.engine.operators.common.user_code import find_user_method
@@ -45,19 +44,18 @@ from manyhands.parallel.interfaces import (
     slice_samples,
 )
 from manyhands.parallel.interfaces.guard import LossScale
-from manyhands.parallel.replica import views
+from manyhands.parallel.replica import flat_model
 from manyhands.parallel.replica.buckets import BucketNotifier, split_into_buckets
 from manyhands.parallel.replica.flat_model import FlatModel
 from manyhands.parallel.replica.flex16 import Flex16
 from manyhands.parallel.replica.parameter_usage import ParameterUsage
-from manyhands.parallel.replica.passes import LastPassHook, check_loss_is_summed, get_model_arguments
-from manyhands.parallel.replica.precision import AUTOCAST
+from manyhands.parallel.replica.passes import AUTOCAST, LastPassHook, check_loss_is_summed, get_model_arguments
 from manyhands.parallel.replica.sparse_tables import take_gradient
 from manyhands.parallel.replica.verified_step import VerifiedStep
 from manyhands.parallel.replica.whole_batch import WholeBatch
 from manyhands.tasks.models.labeled_logits import LabeledLogits
 from manyhands.tasks.models.loss_counts import compute_loss_weight, is_user_loss, make_loss_weight_fn
-from manyhands.tasks.models.loss_terms import LossTerms, UserLoss, get_model_loss
+from manyhands.tasks.models.losses import LossTerms, UserLoss, get_model_loss
 
 if TYPE_CHECKING:
     from manyhands.engine.blocks import NativeBlocks
@@ -87,7 +85,7 @@ class DataReplica(FlatModel):
     #: False if this replica moves parameters itself.
     has_fixed_storage = True
     #: Whether a lone eager worker on a GPU may copy its gradients into the flat buffers after backward (see
-    #: `views.collect_gradients`). It is not inherited, since a subclass may read the flat gradients during its passes.
+    #: `collect_gradients`). It is not inherited, since a subclass may read the flat gradients during its passes.
     supports_collected_gradients = True
     #: The minimum size of a micro-batch: 2 if the model cannot normalize a single sample.
     min_micro_batch_size = 1
@@ -155,7 +153,7 @@ class DataReplica(FlatModel):
         self.loss_scale = LossScale(self.pieces[0].flat.device) if precision == "float16" else None
         self._views = [(s.parameter, s.parameter.grad) for group in self.spans for s in group]
         self._view_cycle = itertools.cycle(self._views)
-        self._storage_tracker = views.StorageTracker(p for p, _ in self._views if self.has_fixed_storage)
+        self._storage_tracker = flat_model.StorageTracker(p for p, _ in self._views if self.has_fixed_storage)
         # A gradient that is sent during backward, or accumulated over passes, must be in its flat buffer at once.
         one_pass = self.supports_collected_gradients and comm.size == micro_batches == 1 and engine == "eager"
         collects = one_pass and not self._tables and self._format is None and self.pieces[0].flat.is_cuda
@@ -465,7 +463,7 @@ class DataReplica(FlatModel):
         """Let backward allocate new gradients, which saves zeroing them, and copy them to the flat buffers on exit.
         Tracks unused parameters in place of `_track_usage`.
         """
-        with views.collect_gradients(self._dense_views) as unused:
+        with flat_model.collect_gradients(self._dense_views) as unused:
             yield
         if not self.watching:
             return

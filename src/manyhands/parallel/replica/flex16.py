@@ -28,8 +28,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.communication.autograd_collectives import apply_conjugate
-from manyhands.communication.compression.common.layout import VectorLayout
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.flexpoint import Flexpoint
 from manyhands.parallel.interfaces import is_finite
 

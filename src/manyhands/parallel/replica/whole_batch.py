@@ -26,7 +26,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.patching import patch_attribute
-from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.modules import BatchNormBase
 from manyhands.communication.communicator import SUMMABLE_DTYPES, Communicator
 from manyhands.engine.sync_batch_norm import EXCHANGE_REASON, GlobalStatistics, get_forward
 from manyhands.engine.tape import interception

@@ -24,8 +24,7 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.parallel.interfaces import Batch, Reference, Replica, Worker
-from manyhands.parallel.strategies.parameter_server.strategy import ShardedServerStrategy
-from manyhands.parallel.strategies.parameter_server.worker import ParameterServerWorker
+from manyhands.parallel.strategies.parameter_server.strategy import ParameterServerWorker, ShardedServerStrategy
 
 
 @dataclass(frozen=True)

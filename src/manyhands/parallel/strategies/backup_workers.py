@@ -40,8 +40,7 @@ from manyhands.errors import Problem
 from manyhands.parallel.interfaces import Batch, Exchange, Partners, PlanContext, Reference, Replica, Worker
 from manyhands.parallel.strategies.common.option_checks import check_integer_option
 from manyhands.parallel.strategies.parameter_server.rounds import RoundOutcome
-from manyhands.parallel.strategies.parameter_server.strategy import ServerStrategy
-from manyhands.parallel.strategies.parameter_server.worker import ParameterServerWorker
+from manyhands.parallel.strategies.parameter_server.strategy import ParameterServerWorker, ServerStrategy
 from manyhands.parallel.strategies.robust.aggregation import (
     Aggregation,
     check_enough_vectors,

@@ -28,7 +28,7 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Shape
+from manyhands.communication.compression.common.state import Shape
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import Batch, PlanContext, Reference, Replica, StateSlice, Traffic, Worker
 from manyhands.parallel.strategies.common.clipping import update_all
@@ -36,8 +36,7 @@ from manyhands.parallel.strategies.common.independent import copy_all_
 from manyhands.parallel.strategies.common.option_checks import check_integer_option
 from manyhands.parallel.strategies.parameter_server import shards
 from manyhands.parallel.strategies.parameter_server.store import ParameterStore
-from manyhands.parallel.strategies.parameter_server.strategy import ShardedServerStrategy
-from manyhands.parallel.strategies.parameter_server.worker import ParameterServerWorker
+from manyhands.parallel.strategies.parameter_server.strategy import ParameterServerWorker, ShardedServerStrategy
 from manyhands.tasks.optim import optimizers
 from manyhands.tasks.optim.update_rules import is_supported_by_server
 

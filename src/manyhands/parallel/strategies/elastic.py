@@ -46,7 +46,7 @@ from torch import Tensor
 from manyhands._internal.number_checks import is_positive
 from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator, Work
-from manyhands.communication.compression.common.layout import Shape
+from manyhands.communication.compression.common.state import Shape
 from manyhands.errors import Problem
 from manyhands.parallel.interfaces import Batch, Exchange, Parameters, PlanContext, Reference, Replica, Traffic, Worker
 from manyhands.parallel.strategies.common.compressed import CompressibleStrategy, get_compressor

@@ -58,7 +58,7 @@ from torch import Tensor
 
 from manyhands._internal.number_checks import is_positive
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Shape
+from manyhands.communication.compression.common.state import Shape
 from manyhands.communication.compression.compressor import Compressor, parse_compressor
 from manyhands.communication.graphs import MixingRound
 from manyhands.communication.reduction import reduce_into

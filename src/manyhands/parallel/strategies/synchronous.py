@@ -18,7 +18,7 @@ sends arbitrary values. Every worker then gathers all gradients and updates ever
 
 ``compress`` sends compressed gradients: ``synchronous(compress=top_k(ratio=0.01))``. A plan's ``compress`` sets the
 same option; see `compressed`. For a table with sparse gradients (`replica.sparse_tables`), the rows that were looked
-up are sent uncompressed, see `compression.table_rows`.
+up are sent uncompressed, see `common.sparse_entries`.
 
 Micro-batches (gradient accumulation, *bunch mode* in Färber & Asanović 1997) are handled by the replica: there is one
 exchange per step, however many there are.
@@ -39,7 +39,7 @@ from typing import ClassVar, Literal, cast
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator, Work
-from manyhands.communication.compression.common.layout import Shape
+from manyhands.communication.compression.common.state import Shape
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.errors import NonFiniteLoss, Problem, Vetoed
 from manyhands.parallel.interfaces import Batch, PlanContext, Reference, Replica, Strategy, Traffic, Worker

@@ -78,7 +78,7 @@ class OperatorTime:
     All fields but the last four are as `prediction.analytic.operations` records them. Three phases hold something else:
 
     - ``update``: a whole update of parameters with these shapes
-    - ``host``: the cost of running the step outside its operators (`prediction.operator_tables.overhead`)
+    - ``host``: the cost of running the step outside its operators (`prediction.operator_tables.step_estimate`)
     - ``gauge``: a network's gradients
     """
 

@@ -7,7 +7,7 @@
     scaling/         the time to a target, and how it changes with the number of workers
 
 A strategy uses a `Replica` and a `Communicator` as in real training. Here the replica advances the virtual clock by the
-cost of computing, and the communicator by the cost of its operations on a cluster. `spans` records the trace.
+cost of computing, and the communicator by the cost of its operations on a cluster. `result` records the trace.
 
 A simulation of hogwild is limited to one node.
 """

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat.storages import storage_id
+from manyhands._internal.torch_compat.tensors import storage_id
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.common.events import CommOperation

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import Batch, Block, BufferRef, GradientReadyHook, Piece, StateSlice

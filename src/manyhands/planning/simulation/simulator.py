@@ -31,10 +31,9 @@ from manyhands.planning.simulation.faults.failures import (
 )
 from manyhands.planning.simulation.faults.stragglers import Delays, Stragglers, parse_stragglers
 from manyhands.planning.simulation.replica import FlatBufferSpec, describe_flat_buffers
-from manyhands.planning.simulation.result import SimulationOutcome
+from manyhands.planning.simulation.result import SimulationOutcome, VirtualTrace
 from manyhands.planning.simulation.sized import large
 from manyhands.planning.simulation.sized import run as sized_run
-from manyhands.planning.simulation.spans import VirtualTrace
 from manyhands.planning.simulation.unequal_workers import describe_unequal_workers, measure_device_slowdown
 from manyhands.tasks.data import Splits
 from manyhands.tasks.optim import optimizers

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import torch
 
 from manyhands._internal.host import cpus
-from manyhands._internal.host.processor import get_processor_name
+from manyhands._internal.host.cpus import get_processor_name
 from manyhands._internal.timing import time_repeatedly, use_torch_threads
 from manyhands.communication.topology import split_evenly
 from manyhands.planning.cluster import Cluster

@@ -36,15 +36,13 @@ from manyhands.planning.simulation.costs.exchange import ExchangeCosts
 from manyhands.planning.simulation.faults.stragglers import Delays
 from manyhands.planning.simulation.ranks import GreenletWorld
 from manyhands.planning.simulation.replica import TimedReplica
-from manyhands.planning.simulation.result import SimulationOutcome, VirtualTimes
-from manyhands.planning.simulation.spans import VirtualTrace
+from manyhands.planning.simulation.result import SimulationOutcome, VirtualTimes, VirtualTrace
 from manyhands.planning.simulation.unequal_workers import UnequalWorkers
 from manyhands.tasks.data import Splits
 from manyhands.tasks.models import losses, metrics
 from manyhands.tasks.optim import optimizers, schedules
 from manyhands.training.callbacks import compute_stop_check_interval
-from manyhands.training.evaluation.evaluator import evaluate
-from manyhands.training.evaluation.metric_sums import MetricAccumulator
+from manyhands.training.evaluation.evaluator import MetricAccumulator, evaluate
 from manyhands.training.loop import advance_schedule
 from manyhands.training.partitioning import get_engine_kwargs
 from manyhands.training.plan import ResolvedPlan

@@ -54,8 +54,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
 from manyhands._internal import files
-from manyhands._internal.limits import MAX_CELLS, MAX_REPEATS
-from manyhands._internal.number_checks import is_int_at_least, is_positive
+from manyhands._internal.number_checks import MAX_CELLS, MAX_REPEATS, is_int_at_least, is_positive
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, UnknownName
 from manyhands.research.studies.registry import analyses

@@ -13,13 +13,13 @@ import torch
 from manyhands._internal.host import cpus
 from manyhands.errors import ManyhandsError
 from manyhands.parallel.strategies import strategies
-from manyhands.planning.simulation.scaling.sweep import list_doublings
+from manyhands.planning.simulation.scaling import list_doublings
 from manyhands.research.studies.analysis.plan_stats import MIN_SEEDS
 from manyhands.research.studies.grid import BATCH_PER_WORKER, FactorGrid, Study, Value, apply_overrides
 from manyhands.research.studies.runner.budget import DEFAULT_BUDGET_S
 from manyhands.tasks.data.built_in import mnist
 from manyhands.tasks.data.user_files.spec import get_spec_kind
-from manyhands.training.plan.default_workers import FIXED_WORKERS
+from manyhands.training.plan.placement import FIXED_WORKERS
 from manyhands.training.task import Task
 
 Factors = dict[str, tuple[Value, ...]]

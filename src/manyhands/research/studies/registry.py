@@ -10,7 +10,7 @@ studies = Registry(
         "compare": "manyhands.research.studies.presets:build_compare_study",
         "scaling": "manyhands.research.studies.presets:build_scaling_study",
         "spectrum": "manyhands.research.studies.presets:build_spectrum_study",
-        "compression": "manyhands.research.literature.compression_study.design:build_compression_study",
+        "compression": "manyhands.research.literature.compression_study.settings:build_compression_study",
         "xin-ma": "manyhands.research.literature.xin_ma.design:build_xin_ma_study",
     },
 )

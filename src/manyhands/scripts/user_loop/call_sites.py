@@ -19,7 +19,7 @@ _USER_LOOP_DIR = os.path.dirname(__file__) + os.sep
 _FORWARDING_FILES = (
     torch_patches.__file__,
     call_watch.__file__,
-    *(os.path.join(_PACKAGE_DIR, "engine", "tape", *path) for path in (("follow", "step.py"), ("match", "log.py"))),
+    *(os.path.join(_PACKAGE_DIR, "engine", "tape", *path) for path in (("follow", "routing.py"), ("match", "log.py"))),
 )
 
 

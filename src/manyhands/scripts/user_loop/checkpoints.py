@@ -18,7 +18,7 @@ import functools
 import logging
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,7 @@ from manyhands._internal.host import system
 from manyhands._internal.moved import update_paths
 from manyhands._internal.torch_compat.optimizers import mark_stepped
 from manyhands.communication.communicator import Communicator
-from manyhands.errors import BadInput
+from manyhands.errors import BadInput, OutOfStep
 from manyhands.launch import environment
 from manyhands.launch.hosts.events import notify_supervisor
 from manyhands.launch.hosts.files.names import iter_alternatives
@@ -38,6 +38,7 @@ from manyhands.scripts.user_loop.coordination.messages import Event
 from manyhands.tasks.data.loaders import random_state
 from manyhands.training.checkpoints import checkpoint, copies, migrations, run_state
 from manyhands.training.checkpoints.byte_stream import gather_in_chunks
+from manyhands.training.checkpoints.checkpoint import MODEL_FILE
 from manyhands.training.checkpoints.compatibility import check_same_model, format_optimizer_name
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct, observe_folders, reject_together
 from manyhands.training.checkpoints.lineage import begin_lineage, branch_lineage, continue_lineage, list_entries
@@ -50,13 +51,15 @@ from manyhands.training.checkpoints.schema import (
     UserOptimizerState,
     is_from_user_loop,
 )
-from manyhands.training.json_collectives import decide_on_rank_zero, gather
+from manyhands.training.json_collectives import broadcast_value, decide_on_rank_zero, gather
 from manyhands.training.logging.run_log import EVENTS, METRICS
 
 log = logging.getLogger(__name__)
 
 #: In ``--out``: what Ctrl-C saves.
 INTERRUPTED_FOLDER = "interrupted"
+#: With a partitioned model, a worker that has entered another call first has to fail in it.
+MAX_MEETINGS = 3
 
 
 @dataclass
@@ -397,3 +400,49 @@ def _restore_counters(current: Any, saved: Any) -> Any:
 def _check_prepared(coordinator: Coordinator, method: str) -> None:
     if not coordinator.learners:
         raise BadInput(f"worker.{method}() before worker.prepare(): prepare the model and its optimizer first.")
+
+
+# -- interruption ------------------------------------------------------------------------------------------------------
+# Saves the prepared objects of a script that Ctrl-C ends, and says how to use them.
+#
+# The checkpoint gets a folder of its own: in the script's, it would hide the values that the script saves with each.
+
+
+def save_interrupted(saves: SaveContext, saved_step: int, save: Callable[[Path], Path]) -> bool:
+    """Save below ``saves.out`` unless the present step is saved; return whether it is saved now. Collective."""
+    coordinator = saves.coordinator
+    if saves.out is None or not coordinator.learners or coordinator.alone:
+        return False
+    try:
+        _meet(coordinator)
+        name = _choose_name(saves.out, saves) if coordinator.step != saved_step else None
+        if (name := broadcast_value(coordinator.comm, name)) is None:
+            return True
+        path = save(folder := saves.out / name)
+    except Exception as e:
+        coordinator.warn_main("interrupted", f"the interrupted training could not be saved: {e}")
+        return False
+    coordinator.warn_main(
+        "interrupted",
+        f"step {coordinator.step} is saved. To continue, add `worker.load({str(folder)!r})` after worker.prepare(), "
+        f"and loop from worker.epoch. The weights are in {path / MODEL_FILE}",
+    )
+    return True
+
+
+def _meet(coordinator: Coordinator) -> None:
+    """Wait for the other workers, whom Ctrl-C may reach a call later."""
+    for left in reversed(range(MAX_MEETINGS)):
+        try:
+            coordinator.announce(Event.INTERRUPTED)
+        except OutOfStep:
+            if not left:
+                raise
+        else:
+            return
+
+
+def _choose_name(out: Path, saves: SaveContext) -> str:
+    """Return the folder from which this training has continued, or else the first that is free."""
+    names = iter_alternatives(INTERRUPTED_FOLDER)
+    return next(name for name in names if os.path.abspath(out / name) in saves.by_folder or not (out / name).exists())

@@ -34,8 +34,8 @@ from manyhands.scripts.user_loop.survival import leave_group, outlast_losses
 from manyhands.scripts.user_loop.worker import LoopWorker
 from manyhands.training.machine_facts import collect_machine_environment, equalize_threads
 from manyhands.training.plan import Plan, PlanEnvironment, ResolvedPlan, count_server_ranks
-from manyhands.training.plan.batch_norm import get_default_batch_norm
 from manyhands.training.plan.shares import get_default_shares
+from manyhands.training.plan.validation import get_default_batch_norm
 from manyhands.training.rank_checks.settings import check_same_settings, describe_plan, warn_of_hash_seeds
 from manyhands.training.run import get_device
 

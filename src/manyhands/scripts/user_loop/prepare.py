@@ -7,6 +7,7 @@ import dataclasses
 import functools
 import itertools
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -15,9 +16,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands._internal.patching import patch_attribute, wrap_method, wrap_module_call
-from manyhands._internal.torch_compat.layers import BatchNormBase
-from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, call_override, plain_call
+from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, BatchNormBase, call_override, plain_call
 from manyhands._internal.torch_compat.optimizers import STEP_UNSCALES
+from manyhands.communication.communicator import Communicator
 from manyhands.engine.acceleration import yield_to_worker
 from manyhands.engine.compiled import compile_call
 from manyhands.engine.operators.bindings import library
@@ -28,11 +29,11 @@ from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import Partners, from_wire, to_wire
 from manyhands.scripts.user_loop.coordination.coordinator import Coordinator
 from manyhands.scripts.user_loop.coordination.messages import Event
-from manyhands.scripts.user_loop.coordination.object_check import check_same_objects
 from manyhands.scripts.user_loop.loading.batch_tracker import (
     ACCELERATE_ADVICE,
     DividedLoader,
     LoaderPasses,
+    is_divided,
     make_divided_loader,
 )
 from manyhands.scripts.user_loop.loading.prepared_loader import get_passes
@@ -43,7 +44,15 @@ from manyhands.scripts.user_loop.step.unprepared import UnpreparedOptimizers
 from manyhands.tasks.optim import optimizers
 from manyhands.tasks.optim.update_rules import is_supported_by_server
 from manyhands.training.plan import PlanEnvironment, resolve
-from manyhands.training.plan.batch_norm import WORKER_STATISTICS
+from manyhands.training.plan.validation import WORKER_STATISTICS
+from manyhands.training.rank_checks.settings import (
+    RankSettings,
+    check_same_samples,
+    check_same_settings,
+    describe_loader,
+    describe_model,
+    describe_optimizer,
+)
 
 log = logging.getLogger(__name__)
 
@@ -53,6 +62,15 @@ KEPT_MODELS_WARNING = (
     "every prepared model stays in memory and is part of each checkpoint. To free the earlier ones, call "
     "worker.reset() before preparing the next training"
 )
+_SAME_OBJECTS_RULE = "All workers have to prepare the same."
+_FIRST_PREPARE_HINT = (
+    "Start them with the same arguments, code and files, and draw random data or splits after mh.join()."
+)
+_LATER_PREPARE_HINT = (
+    "Random numbers are a likely cause: once an optimizer is prepared, each worker draws its own. Draw data, splits "
+    "and options before that, or with a seeded generator."
+)
+_LOCAL_SAMPLES_HINT = "A loader that has only this worker's samples needs no prepare()."
 
 
 class _PreparedObject(NamedTuple):
@@ -332,3 +350,37 @@ def _classify_object(x: Any) -> str:
         f"worker.prepare() of a {type(x).__name__}: it takes models, optimizers, loaders, and objects with a "
         f"state_dict() such as schedulers. {'Put it into a DataLoader' if is_data_set else 'Leave it out'}."
     )
+
+
+def check_same_objects(objects: Sequence[Any], kinds: Sequence[str], comm: Communicator, *, is_later: bool) -> None:
+    """Raise `BadInput` on all workers unless they pass matching ``objects`` to ``prepare``. Collective.
+
+    ``is_later``: an earlier call has prepared an optimizer. The options of further optimizers are not compared.
+    """
+    if comm.size == 1:
+        return
+    settings: RankSettings = {"arguments of prepare()": f"({', '.join(type(x).__name__ for x in objects)})"}
+    datasets: dict[str, Any] = {}
+    counts = Counter[str]()
+    for kind, x in zip(kinds, objects, strict=True):
+        counts[kind] += 1
+        name = f"{kind} {counts[kind]}" if kinds.count(kind) > 1 else kind
+        if kind == "model":
+            settings |= describe_model(name, x)
+        elif kind == "optimizer":
+            settings |= describe_optimizer(name, x, with_options=not is_later)
+        elif kind == "loader" and is_divided(x):  # each worker has its own samples by design
+            settings[f"{name}, sampler"] = "DistributedSampler"
+        elif kind == "loader":
+            settings |= describe_loader(name, x)
+            datasets[name] = getattr(x, "dataset", x)
+    advice = " ".join(
+        [
+            _SAME_OBJECTS_RULE,
+            _LATER_PREPARE_HINT if is_later else _FIRST_PREPARE_HINT,
+            *([_LOCAL_SAMPLES_HINT] if datasets else []),
+        ]
+    )
+    check_same_settings(settings, comm, advice=advice)
+    for name, dataset in datasets.items():
+        check_same_samples(name, dataset, comm, advice=advice)

@@ -1,7 +1,7 @@
 """Lets the other workers of a script go on in their running processes when ``--hosts`` loses some.
 
 To the coordinator, a lost worker makes worker 0's calls with no samples. Prepared loaders divide the later batches
-among those that are left. Where that would train something else, or give the script `partial_results`, the workers
+among those that are left. Where that would train something else, or give the script partial results, the workers
 fail, and the supervisor restarts them.
 """
 
@@ -10,11 +10,13 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors.torch import save_model
+from torch import Tensor
 
 from manyhands._internal import files
 from manyhands.communication import get_transport
@@ -23,15 +25,15 @@ from manyhands.communication.hosts import gather_hosts
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator
 from manyhands.communication.transports.gloo.surviving import SurvivingCommunicator
 from manyhands.errors import PeerLost
-from manyhands.launch.hosts.events import notify_supervisor
+from manyhands.launch.hosts.events import notify_supervisor, read_attempt
 from manyhands.launch.hosts.files.barrier import has_other_hosts
-from manyhands.launch.hosts.restart import read_attempt
 from manyhands.parallel.interfaces import Partners
 from manyhands.parallel.strategies.synchronous import Synchronous
 from manyhands.scripts.user_loop.checkpoints import combine_models
 from manyhands.scripts.user_loop.coordination.coordinator import Coordinator
 from manyhands.scripts.user_loop.loading.batch_shares import is_divided
-from manyhands.scripts.user_loop.partial_results import PartialResults
+from manyhands.scripts.user_loop.loading.batch_tracker import BatchTracker
+from manyhands.scripts.user_loop.loading.epochs import LoaderPass
 from manyhands.training.checkpoints.host_folders import join_distinct
 from manyhands.training.plan import ResolvedPlan
 from manyhands.training.plan.partitioning import build_cut
@@ -212,3 +214,73 @@ def restart_for(doubt: str, comm: Communicator) -> None:
             "remark", text=f"a worker is lost, and the script has to start again, since {doubt}. {advice}"
         )
         comm.give_up(PeerLost(comm.rank, comm.lost_ranks[-1], comm.step, "the script"))
+
+
+# -- partial results ---------------------------------------------------------------------------------------------------
+# Finds what a script would get wrong if its workers went on without some.
+#
+# Nothing shows which rows a value is about: a count may have grown since the first epoch. So no sum is trusted once a
+# worker is lost. A gather is trusted if it has a row for each sample, and a mean if it is about a batch of those left.
+
+
+class PartialResults:
+    """What one worker's script has used. Methods return why it has to start again, or an empty string."""
+
+    def __init__(self) -> None:
+        self._has_rank = self._has_size = self._has_loss = False
+        self._total = ""  # the first call that has combined earlier batches
+        #: The pass in which workers were last lost, and its position then.
+        self._struck: tuple[LoaderPass | None, int] = None, 0
+
+    @property
+    def certain_doubt(self) -> str:
+        """What is known to apply to any loss during the training."""
+        return "it has read worker.size" if self._has_size else self._total and f"it calls worker.{self._total}()"
+
+    def note_loss(self, loaders: BatchTracker, *, renumbers: bool, has_ended: bool) -> str:
+        """Note that workers are lost; ``renumbers`` if this one's rank changes, and ``has_ended`` after the script."""
+        run = loaders.newest
+        self._has_loss, self._struck = True, (run, 0 if run is None else run.position)
+        if self._has_rank and (renumbers or self._is_in_struck_evaluation(loaders)):
+            return "it has read worker.rank"
+        return self.certain_doubt if self._has_size or not has_ended else ""
+
+    def note_identity(self, name: str, loaders: BatchTracker) -> str:
+        """Note a read of ``rank`` or ``size``. By those, a script may write its part of an evaluation to a file."""
+        self._has_rank |= name == "rank"
+        self._has_size |= name == "size"
+        return f"it reads worker.{name} after an evaluation that lacks rows" * self._is_in_struck_evaluation(loaders)
+
+    def note_total(self, method: str, loaders: BatchTracker) -> str:
+        """Note a call of ``sum`` or ``mean``."""
+        run = loaders.newest
+        if (
+            method == "mean"
+            and run is not None
+            and run.running
+            and (run.trained or (run, run.position) != self._struck)
+        ):
+            return ""
+        self._total = self._total or method
+        return f"worker.{method}() may lack the lost rows" * self._has_loss
+
+    def check_gathered(self, own: Any, result: Any, loaders: BatchTracker) -> str:
+        """Check the ``result`` that ``gather`` is about to return for this worker's ``own`` values."""
+        if not self._has_loss:
+            return ""
+        rows = set(zip(_iter_lengths(own), _iter_lengths(result), strict=True))
+        runs = loaders.find_gathered_shares().values()
+        is_whole = rows <= {(sum(x.hi - x.lo for x in run), sum(x.total for x in run)) for run in runs}
+        return "" if is_whole else "worker.gather() lacks the lost rows, or has no row for each sample"
+
+    def _is_in_struck_evaluation(self, loaders: BatchTracker) -> bool:
+        return (run := loaders.newest) is not None and run is self._struck[0] and not run.trained
+
+
+def _iter_lengths(gathered: Any) -> Iterator[int]:
+    if isinstance(gathered, Mapping | tuple):
+        parts: Sequence[Any] = list(gathered.values()) if isinstance(gathered, Mapping) else gathered
+        for part in parts:
+            yield from _iter_lengths(part)
+    else:
+        yield len(gathered) if isinstance(gathered, list) or (isinstance(gathered, Tensor) and gathered.dim()) else -1

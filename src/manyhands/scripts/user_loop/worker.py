@@ -27,15 +27,14 @@ from manyhands.launch.hosts.files.barrier import has_other_hosts, share_files
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.parallel.strategies.common.step_sync import all_gather_json
 from manyhands.scripts.user_loop import checkpoints
+from manyhands.scripts.user_loop.checkpoints import save_interrupted
 from manyhands.scripts.user_loop.coordination.async_coordinator import AsyncCoordinator
 from manyhands.scripts.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, MessageT, ReduceMessage
 from manyhands.scripts.user_loop.coordination.sync_coordinator import SyncCoordinator
-from manyhands.scripts.user_loop.interruption import save_interrupted
-from manyhands.scripts.user_loop.loading.batch_rows import join_rows
+from manyhands.scripts.user_loop.loading.batch_shares import join_rows
 from manyhands.scripts.user_loop.loading.batch_tracker import FillerUsage
 from manyhands.scripts.user_loop.loading.prepared_loader import DividedLoader
 from manyhands.scripts.user_loop.losses.terms import LossTerm
-from manyhands.scripts.user_loop.partial_results import PartialResults
 from manyhands.scripts.user_loop.prepare import PreparedObjects
 from manyhands.scripts.user_loop.progress import LoopProgress
 from manyhands.scripts.user_loop.run import signals
@@ -50,7 +49,7 @@ from manyhands.scripts.user_loop.step.torch_hooks import (
 )
 from manyhands.scripts.user_loop.step.unprepared import patch_update_bn
 from manyhands.scripts.user_loop.step_times import LoopReport
-from manyhands.scripts.user_loop.survival import restart_for
+from manyhands.scripts.user_loop.survival import PartialResults, restart_for
 from manyhands.training.json_collectives import all_gather_values
 from manyhands.training.plan import PlanEnvironment, ResolvedPlan
 

@@ -19,7 +19,7 @@ from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.errors import BadInput
 from manyhands.tasks.data.loaders.open_handles import copy_dataset, get_read_lock
-from manyhands.tasks.data.tokenized import PaddingCollator, find_highest_label
+from manyhands.tasks.data.sequences import PaddingCollator, find_highest_label
 
 
 @runtime_checkable

@@ -33,8 +33,8 @@ from manyhands.tasks.data.loaders import data_loader
 from manyhands.tasks.data.loaders.data_loader import LoaderDataset
 from manyhands.tasks.data.loaders.open_handles import copy_dataset
 from manyhands.tasks.data.loaders.random_state import SeededScope
+from manyhands.tasks.data.sequences import PaddingCollator, find_class_names, is_arrow_dataset, is_tokenized
 from manyhands.tasks.data.stream import UNKNOWN_LENGTH, GeneratorDataset, SampleStream
-from manyhands.tasks.data.tokenized import PaddingCollator, find_class_names, is_arrow_dataset, is_tokenized
 from manyhands.tasks.data.user_files.spec import FILE_SPEC, parse_file_spec
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.tasks.data.dataset import Arrays, Splits, apply_sample_limit
-from manyhands.tasks.data.files.idx import IdxFile, find_files
+from manyhands.tasks.data.files import IdxFile, find_files
 
 #: The mean and the deviation to normalize by, if any.
 Normalization = tuple[float, float] | None

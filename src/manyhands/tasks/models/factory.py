@@ -31,11 +31,9 @@ from manyhands._internal.torch_compat.modules import initialize_lazy_module
 from manyhands.errors import BadInput
 from manyhands.tasks.models import losses, models
 from manyhands.tasks.models.deferred.tensor import DEFERRED_ATTRIBUTES
-from manyhands.tasks.models.logits import has_auxiliary_loss, return_auxiliary_loss
-from manyhands.tasks.models.multiple_inputs import unpack_inputs
-from manyhands.tasks.models.new_classes import load_shorter_tensors
+from manyhands.tasks.models.hooks import has_auxiliary_loss, return_auxiliary_loss, unpack_inputs
 from manyhands.tasks.models.pretrained import build_pretrained
-from manyhands.tasks.models.weights import MappedTensors, list_stored_tensors, load_weights
+from manyhands.tasks.models.weights import MappedTensors, list_stored_tensors, load_shorter_tensors, load_weights
 
 log = logging.getLogger(__name__)
 

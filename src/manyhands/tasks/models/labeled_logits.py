@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.number_checks import IGNORED_LABEL
-from manyhands.tasks.models.logits import LOGITS, has_auxiliary_loss, returns_logits
+from manyhands.tasks.models.hooks import LOGITS, has_auxiliary_loss, returns_logits
 
 #: The maximum size of a chunk's logits, and the minimum number of its rows, which pays for reading the weights.
 CHUNK_B, MIN_CHUNK_ROWS = 2**25, 128

@@ -21,9 +21,14 @@ from manyhands._internal.files import atomic_path
 from manyhands.errors import DamagedFile
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.checkpoints.byte_stream import ByteStream
-from manyhands.training.checkpoints.checkpoint import CheckpointContents, CheckpointNotWritten
+from manyhands.training.checkpoints.checkpoint import (
+    MANIFEST_FILE,
+    CheckpointContents,
+    CheckpointNotWritten,
+    read_manifest,
+    verify,
+)
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct
-from manyhands.training.checkpoints.manifest import MANIFEST_FILE, read_manifest, verify
 from manyhands.training.checkpoints.parts import PartWriter
 from manyhands.training.checkpoints.tensor_file import CHUNK_B, write_bytes
 from manyhands.training.json_collectives import broadcast_value

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from manyhands._internal.state_tree import decode
 from manyhands.errors import BadInput, DamagedFile
-from manyhands.launch.hosts.restart import read_attempt
+from manyhands.launch.hosts.events import read_attempt
 from manyhands.training.checkpoints import checkpoint
-from manyhands.training.checkpoints.manifest import STRUCTURE_FILE, get_regular_file_size, read_manifest
+from manyhands.training.checkpoints.checkpoint import STRUCTURE_FILE, get_regular_file_size, read_manifest
 from manyhands.training.checkpoints.schema import Lineage
 
 

@@ -7,8 +7,7 @@ from pathlib import Path
 
 from torch import nn
 
-from manyhands._internal.model_files import ModelFiles
-from manyhands._internal.model_names import parse_exported, parse_pretrained, read_export
+from manyhands._internal.model_names import ModelFiles, parse_exported, parse_pretrained, read_export
 from manyhands.errors import BadInput
 from manyhands.tasks.data import Splits
 from manyhands.tasks.models.pretrained import get_report

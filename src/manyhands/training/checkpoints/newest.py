@@ -22,9 +22,9 @@ from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.parallel.strategies.common.step_sync import all_gather_json
 from manyhands.training.checkpoints import checkpoint, copies
+from manyhands.training.checkpoints.checkpoint import MANIFEST_FILE, verify
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct, reject_together
 from manyhands.training.checkpoints.lineage import CheckpointEntry, check_one_run, list_entries, read_entry
-from manyhands.training.checkpoints.manifest import MANIFEST_FILE, verify
 from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.logging.run_log import EVENTS
 

@@ -22,9 +22,9 @@ from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.launch.transfer.messages import message_type
 from manyhands.parallel.interfaces import Block, BufferRef, Replica, StateSlice, Strategy, Worker
-from manyhands.parallel.replica.updates.state_packing import PACKED_SUFFIX
+from manyhands.parallel.replica.updates.slice_update import PACKED_SUFFIX
 from manyhands.tasks.data.loaders import random_state
-from manyhands.tasks.models.loss_terms import merge_term_sums
+from manyhands.tasks.models.losses import merge_term_sums
 from manyhands.tasks.models.weights import StoredTensor
 from manyhands.training.attribute_changes import AttributeTracker, merge_changes
 from manyhands.training.checkpoints import checkpoint, migrations

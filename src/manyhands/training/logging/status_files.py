@@ -20,7 +20,7 @@ from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_h
 from manyhands._internal.files import parse_json, read
 from manyhands._internal.host import system
 from manyhands._internal.host.identity import is_launched_by_hosts
-from manyhands._internal.limits import MAX_INTEGER
+from manyhands._internal.number_checks import MAX_INTEGER
 from manyhands._internal.own_files import find_files, is_foreign
 from manyhands.errors import ManyhandsError, shorten
 

@@ -1,7 +1,7 @@
 """Write a timeline of the workers' activities as a file for chrome://tracing and Perfetto, one row per worker.
 
 The file is the JSON of the Trace Event Format (Google, 2016): complete events, ``ts`` and ``dur`` in µs. Its spans come
-from `trace_recorder` for a real run, and from `simulation.spans` for a simulated one.
+from `trace_recorder` for a real run, and from `simulation.result` for a simulated one.
 
 In a pipeline, ``1F0`` means stage 1, forward, micro-batch 0.
 """

@@ -1,6 +1,6 @@
 """The `Plan`: how the work is split, which is everything except task and hardware. `validation` checks it.
 
-It combines a `Strategy` from ``strategies``, a `Cut` from ``parallelism`` and a transport from ``communication``.
+It combines a `Strategy` from ``strategies``, a `Cut` from ``partitions`` and a transport from ``communication``.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ class Plan:
     mesh           named axes over the workers, e.g. ``data=2,tensor=2``; by default all workers lie along ``data``
     compress       what is sent instead of dense vectors (`communication.compression`); sets the option of that name of
                    any strategy that has one
-    tensor         which modules are split along the mesh's tensor axis (`parallelism.tensor.rules`), or a scheme that
-                   splits the network (`parallelism.tensor.schemes`)
-    pipeline       the schedule of the mesh's pipeline axis, and where stages begin (`parallelism.pipeline.options`)
+    tensor         which modules are split along the mesh's tensor axis (`partitions.tensor.rules`), or a scheme that
+                   splits the network (`partitions.tensor.schemes`)
+    pipeline       the schedule of the mesh's pipeline axis, and where stages begin (`partitions.pipeline.options`)
     shard          what is sharded among the workers (ZeRO stage): 1 optimizer state, 2 gradients too, 3
-                   parameters too (`parallelism.sharded`)
+                   parameters too (`partitions.sharded`)
     micro_batches  number of passes over a worker's share, whose gradients are added (gradient accumulation, bunch
                    mode); by default 1, in a pipeline 4 per stage, and for an ``hf:`` model as many as keep the
                    activations of a pass within 1 GB (`api.plans.pass_size`)
@@ -50,7 +50,7 @@ class Plan:
                    before a backward pass; such a model does so by itself where the memory requires it
     buffers        how to combine buffers that every worker changes by itself (`strategies.common.buffers`)
     workers        by default as many as the launcher started or the mesh has, else one per GPU, or as many as suit
-                   cores, batch, memory and model (`plan.default_workers`). Servers, which some strategies need where
+                   cores, batch, memory and model (`plan.placement`). Servers, which some strategies need where
                    no memory is shared, are extra ranks and not counted
     threads        per worker; 0 means cores / workers
     allocator      ``tuned`` keeps freed memory while the run lasts, ``plain`` leaves glibc's malloc as it is

@@ -6,8 +6,9 @@ import dataclasses
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from manyhands._internal import limits
+from manyhands._internal import number_checks
 from manyhands._internal.grammar import parse_call
+from manyhands._internal.host.identity import has_default_workers
 from manyhands._internal.number_checks import format_integer, is_int_at_least, is_positive
 from manyhands.communication import get_transport, transports
 from manyhands.communication.topology import Mesh
@@ -18,7 +19,6 @@ from manyhands.parallel.partitions.pipeline.options import DEFAULT_MICRO_BATCHES
 from manyhands.parallel.strategies import strategies
 from manyhands.parallel.strategies.common.compressed import CompressibleStrategy
 from manyhands.parallel.strategies.common.gpu_step import can_guard
-from manyhands.training.plan.batch_norm import BATCH_NORM_CHOICES, choose_batch_norm
 from manyhands.training.plan.context import (
     ALLOCATORS,
     BUFFER_POLICIES,
@@ -32,6 +32,10 @@ from manyhands.training.plan.engines import AUTO, choose_plan_engine, find_engin
 from manyhands.training.plan.partitioning import apply_shard_option, build_cut, check_cuts
 from manyhands.training.plan.placement import choose_device, choose_mesh, choose_transport, choose_worker_count
 from manyhands.training.plan.shares import check_shares, choose_shares, parse_proportions
+
+WORKER_STATISTICS = "worker"
+#: ``auto`` is ``global``, except in a plan that does not allow that.
+BATCH_NORM_CHOICES = (WORKER_STATISTICS, "global", AUTO)
 
 
 @dataclass(frozen=True)
@@ -110,19 +114,19 @@ def _check_limits(plan: Plan, facts: PlanEnvironment) -> None:
     workers = plan.workers if isinstance(plan.workers, int) else mesh.size
     problems = ProblemList()
     for name, value, limit in (
-        ("workers", plan.workers, limits.MAX_WORKERS),
-        ("mesh size", mesh.size, limits.MAX_WORKERS),
-        ("mesh axes", len(mesh.axes), limits.MAX_DEPTH),
+        ("workers", plan.workers, number_checks.MAX_WORKERS),
+        ("mesh size", mesh.size, number_checks.MAX_WORKERS),
+        ("mesh axes", len(mesh.axes), number_checks.MAX_DEPTH),
         (
             "servers",
             parse_strategy(plan.strategy).count_server_ranks(in_memory=False),
-            max(limits.MAX_SERVERS, workers),
+            max(number_checks.MAX_SERVERS, workers),
         ),
-        ("threads", plan.threads, limits.MAX_THREADS),
-        ("fetchers", plan.fetchers, limits.MAX_THREADS),
-        ("micro_batches", plan.micro_batches, limits.MAX_MICRO_BATCHES),
-        ("pipeline stages × micro_batches", _count_passes(plan, mesh["pipeline"]), limits.MAX_PIPELINE_PASSES),
-        ("batch_size", facts.batch_size, limits.MAX_BATCH_SIZE),
+        ("threads", plan.threads, number_checks.MAX_THREADS),
+        ("fetchers", plan.fetchers, number_checks.MAX_THREADS),
+        ("micro_batches", plan.micro_batches, number_checks.MAX_MICRO_BATCHES),
+        ("pipeline stages × micro_batches", _count_passes(plan, mesh["pipeline"]), number_checks.MAX_PIPELINE_PASSES),
+        ("batch_size", facts.batch_size, number_checks.MAX_BATCH_SIZE),
     ):
         if isinstance(value, int) and value > limit:
             problems.add(f"{name}={format_integer(value)}", f"the limit is {limit:,}.", "Use a smaller number.")
@@ -268,3 +272,26 @@ def _check_options(plan: Plan, problems: ProblemList) -> None:
         ("batch_norm", BATCH_NORM_CHOICES),
     ):
         check(name, getattr(plan, name) in choices, f"{name} is one of {', '.join(choices)}.", choices[0])
+
+
+def get_default_batch_norm() -> str:
+    """Return the option of a command or script that names none: ``auto`` if the hardware has decided its workers."""
+    return AUTO if has_default_workers() else WORKER_STATISTICS
+
+
+def choose_batch_norm(plan: Plan, mesh: Mesh, strategy: Strategy, facts: PlanEnvironment, problems: ProblemList) -> str:
+    """Return the option of an otherwise valid plan, or ``worker`` if its workers cannot share statistics."""
+    if plan.batch_norm == WORKER_STATISTICS or strategy.uses_whole_batch:
+        return WORKER_STATISTICS
+    if not strategy.averages_gradients or build_cut(plan, mesh, strategy).is_partitioned:
+        rule = "all workers have to run the whole model at the same time."
+        fix = "Use strategy=synchronous on a mesh with only a data axis, with shard=0 or 1."
+    elif plan.engine not in (AUTO, "eager", "native"):
+        rule, fix = f"engine={plan.engine} cannot exchange statistics within a step.", "Use engine=auto."
+    elif facts.nodes is not None:
+        rule, fix = "simulated workers do not exchange statistics.", "Use batch_norm=worker."
+    else:
+        return plan.batch_norm
+    if plan.batch_norm != AUTO:
+        problems.add(f"batch_norm={plan.batch_norm}", rule, fix)
+    return WORKER_STATISTICS

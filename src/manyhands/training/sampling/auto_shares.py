@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.modules import BatchNormBase
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.parallel.strategies.common.step_sync import all_gather_json, all_gather_rows

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.modules import BatchNormBase
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput

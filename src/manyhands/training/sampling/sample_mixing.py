@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat.layers import BatchNormBase
 from manyhands._internal.torch_compat.modes import EagerDispatchMode
+from manyhands._internal.torch_compat.modules import BatchNormBase
 from manyhands.parallel.interfaces import slice_samples
 from manyhands.parallel.replica.passes import get_model_arguments
 from manyhands.parallel.replica.whole_batch import use_gather_source
@@ -25,10 +25,10 @@ from manyhands.tasks.data import Dataset
 from manyhands.tasks.data.loaders.random_state import SeededScope
 from manyhands.tasks.data.stream import SampleStream
 from manyhands.tasks.models import losses
-from manyhands.tasks.models.logits import has_auxiliary_loss
+from manyhands.tasks.models.hooks import has_auxiliary_loss
 from manyhands.tasks.models.loss_counts import compute_loss_weight, make_loss_weight_fn
-from manyhands.tasks.models.loss_terms import UserLoss, get_model_loss
-from manyhands.training.plan.default_workers import MIN_SAMPLES_PER_WORKER
+from manyhands.tasks.models.losses import UserLoss, get_model_loss
+from manyhands.training.plan.placement import MIN_SAMPLES_PER_WORKER
 from manyhands.training.task import Task
 
 MIXING_CAUSE = "the model or its loss treats a sample differently in another batch"

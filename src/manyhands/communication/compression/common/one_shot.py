@@ -24,8 +24,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator, start_gather
-from manyhands.communication.compression.common.layout import VectorLayout
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import (
     ZERO_COST,
     CollectiveCall,

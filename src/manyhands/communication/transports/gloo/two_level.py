@@ -7,7 +7,7 @@ from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Communicator, Work
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator
-from manyhands.communication.transports.torch_distributed.framing import frame, unframe
+from manyhands.communication.transports.torch_distributed.communicator import frame, unframe
 
 #: How long a sum that a failed script has left waits for a neighbor. It holds nothing of gloo's meanwhile.
 END_TIMEOUT_S = 2.0

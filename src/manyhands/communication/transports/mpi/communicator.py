@@ -3,7 +3,7 @@
 The weights of a mean are gathered first. That costs one MPI latency (2 µs on one host) and makes the factor exactly 1
 for a rank that alone has weight. Tensors are moved as bytes; half precision is summed in float32.
 
-`polling` has the waits, and `progress` the thread that moves buckets between hosts during the backward pass. `window`
+`polling` has the waits, and the thread that moves buckets between hosts during the backward pass. `window`
 has the memory that ranks access one-sidedly, with locks and boards made of it.
 """
 
@@ -33,11 +33,17 @@ from manyhands.communication.communicator import (
 )
 from manyhands.communication.reduction import compute_slice_bounds, normalize_weights
 from manyhands.communication.transports.external import PendingWork
-from manyhands.communication.transports.mpi import Mpi, window_capacity
-from manyhands.communication.transports.mpi.polling import FAILED_TAG, PollingCommunicator
-from manyhands.communication.transports.mpi.progress import ProgressThread
-from manyhands.communication.transports.mpi.relay import MpiRelay
-from manyhands.communication.transports.mpi.window import WORD_B, MpiBoard, MpiLock, MpiWindow
+from manyhands.communication.transports.mpi import Mpi
+from manyhands.communication.transports.mpi.polling import FAILED_TAG, PollingCommunicator, ProgressThread
+from manyhands.communication.transports.mpi.window import (
+    WORD_B,
+    MpiBoard,
+    MpiLock,
+    MpiWindow,
+    WindowRequest,
+    check_capacity,
+    make_request,
+)
 from manyhands.errors import BadInput, CommunicationError
 
 
@@ -120,10 +126,10 @@ class MpiCommunicator(PollingCommunicator):
         return window
 
     def _check_room(self, size_B: int) -> None:
-        own = np.array(window_capacity.make_request(self._mpi.Get_processor_name(), size_B), np.int64)
+        own = np.array(make_request(self._mpi.Get_processor_name(), size_B), np.int64)
         requests = np.empty((self.size, len(own)), np.int64)
         self._await(self._comm.Iallgather(own, requests), "window")
-        window_capacity.check_capacity([window_capacity.WindowRequest(*row) for row in requests.tolist()])
+        check_capacity([WindowRequest(*row) for row in requests.tolist()])
 
     def _free_windows(self, keep: int = 0) -> None:
         """Free all windows but the first ``keep``. Collective; MPI frees none by itself."""
@@ -326,3 +332,34 @@ def _mpi() -> Any:
     except (ImportError, RuntimeError) as e:  # RuntimeError: mpi4py is installed without an MPI library
         raise BadInput(f"transport mpi: there is no usable MPI ({e}). Install one: pip install mpi4py mpich") from e
     return MPI
+
+
+class MpiRelay:
+    """A `communicator.Relay` for ranks whose numbers in ``control`` are ``names``. It needs ``MPI_THREAD_MULTIPLE``."""
+
+    def __init__(self, mpi: Any, control: Any, names: list[int], tag: int) -> None:
+        self._mpi = mpi
+        self._control = control
+        self._names = names
+        self._tag = tag
+        self._sending: list[Any] = []  # requests, each of which keeps its message alive
+        self._newest: dict[int, bytes] = {}
+
+    def post(self, message: bytes) -> None:
+        self._sending = [request for request in self._sending if not request.Test()]
+        self._sending.append(self._control.Isend([message, self._mpi.BYTE], self._names[0], self._tag))
+
+    def flush(self) -> None:
+        self._mpi.Request.Waitall(self._sending)  # MPI sends a short message without waiting for its receiver
+
+    def collect(self) -> dict[int, bytes]:
+        status = self._mpi.Status()
+
+        def probe() -> Any:
+            return self._control.Improbe(self._mpi.ANY_SOURCE, self._tag, status)
+
+        while arrived := probe() or probe():  # the first probe may only make MPI read the network
+            message = bytearray(status.Get_count(self._mpi.BYTE))
+            arrived.Recv([message, self._mpi.BYTE])
+            self._newest[self._names.index(status.Get_source())] = bytes(message)
+        return self._newest

@@ -25,9 +25,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+import torch
+from torch import Tensor
+
 from manyhands._internal.host import cpus, futex
 from manyhands.communication.topology import format_ranks
-from manyhands.communication.transports.shared import calls
 from manyhands.communication.transports.shared.segment import Region, Segment
 from manyhands.errors import CommunicationError, DeadlineExceeded, PeerLost
 
@@ -42,6 +44,15 @@ SPIN_S = 0.0002
 CORE_CHECK_AFTER_S = 0.00002
 #: A sleeper wakes this often to check for failed peers and its deadline.
 POLL_INTERVAL_S = 0.05
+_PLAIN = ("barrier", "split", "mark", "release", "agree_on_lost", "without")
+BARRIER, SPLIT, MARK, RELEASE, AGREE_ON_LOST, WITHOUT = range(6)
+_WITH_TENSOR = ("allocate", "all_reduce", "reduce_scatter", "all_gather", "all_to_all", "broadcast")
+ALLOCATE, ALL_REDUCE, REDUCE_SCATTER, ALL_GATHER, ALL_TO_ALL, BROADCAST = range(6, 12)
+DTYPES = sorted({d for d in vars(torch).values() if isinstance(d, torch.dtype)}, key=str)
+DTYPE = {dtype: code << 4 for code, dtype in enumerate(DTYPES)}
+WEIGHTED = COMMON = 1 << 11
+ROOT = 1 << 12
+NUMEL = 1 << 24
 
 
 def count_barrier_words(size: int) -> int:
@@ -114,7 +125,7 @@ class SharedBarrier:
         me = self._names[self.rank]
         peer = self._names[p // LINE_WORDS]
         return CommunicationError(
-            f"rank {me} is in {calls.describe(own_call)}, but rank {peer} in {calls.describe(peers_call)}: all ranks "
+            f"rank {me} is in {describe(own_call)}, but rank {peer} in {describe(peers_call)}: all ranks "
             "of a group must call the same collectives in the same order, with equal shapes and dtypes"
         )
 
@@ -177,14 +188,47 @@ class SharedBarrier:
                     self._peers = [p for p in self._peers if p not in gone]
                     missing = [p for p in missing if p not in gone]
                 elif gone := [p for p in gone if words[p] < n]:  # one may have passed and left during this nap
-                    raise PeerLost(me, self._names[gone[0] // LINE_WORDS], step, calls.decode_operation(what))
+                    raise PeerLost(me, self._names[gone[0] // LINE_WORDS], step, decode_operation(what))
                 if failed is not None and failed != me and any(words[p] < n for p in missing):
-                    raise PeerLost(me, failed, step, calls.decode_operation(what))
+                    raise PeerLost(me, failed, step, decode_operation(what))
                 if clock() - t0 > self.timeout_s:
                     late = [self._names[p // LINE_WORDS] for p in missing if words[p] < n]
                     if late:
                         raise DeadlineExceeded(
-                            me, format_ranks(sorted(late)), step, clock() - t0, calls.decode_operation(what)
+                            me, format_ranks(sorted(late)), step, clock() - t0, decode_operation(what)
                         )
         finally:
             words[own_flag] = 0
+
+
+# -- calls -------------------------------------------------------------------------------------------------------------
+# Encode a collective call as one 64-bit *call word*, so that a barrier detects mismatched calls in 0.1 to 0.3 µs.
+#
+# The bits: operation (0–3), dtype (4–10), a flag, weighted or common (11), the root (12–23), number of elements (from
+# 24).
+
+
+def encode_tensor(x: Tensor) -> int:
+    """Encode a tensor's dtype and length as bit fields of the integer that identifies a collective call."""
+    return DTYPE[x.dtype] + x.numel() * NUMEL
+
+
+def encode_allocation(numel: int, dtype: torch.dtype = torch.uint8, *, common: bool = False) -> int:
+    """Encode an ``allocate`` call as an integer, which ranks compare to detect mismatched collectives."""
+    return ALLOCATE + DTYPE[dtype] + (COMMON if common else 0) + numel * NUMEL
+
+
+def decode_operation(word: int) -> str:
+    """Return the operation's name from the integer that encodes a collective call."""
+    return (_PLAIN + _WITH_TENSOR)[word % 16]
+
+
+def describe(word: int) -> str:
+    """Format an integer-encoded collective call for an error message, as ``all_reduce(3 float32, weighted)``."""
+    name = decode_operation(word)
+    dtype = DTYPES[word // 16 % 128]
+    if name in _PLAIN:
+        return name
+    how = ", weighted" if name != "allocate" else ", common"
+    root = f", from rank {word // ROOT % 2**12}" if name == "broadcast" else ""
+    return f"{name}({word // NUMEL} {str(dtype).removeprefix('torch.')}{how if word & WEIGHTED else ''}{root})"

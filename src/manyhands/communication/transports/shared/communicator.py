@@ -30,7 +30,7 @@ from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Board, Communicator, DeferredWork, Lock, Received, Work
 from manyhands.communication.reduction import compute_slice_bounds, normalize_weights, reduce_into
-from manyhands.communication.transports.shared import Shared, calls, mutex
+from manyhands.communication.transports.shared import Shared, barrier, mutex
 from manyhands.communication.transports.shared.barrier import LINE_WORDS, SharedBarrier, count_barrier_words
 from manyhands.communication.transports.shared.board import SharedBoard, board_B
 from manyhands.communication.transports.shared.mailbox import Mailbox, OutgoingMessage, bytes_needed
@@ -147,7 +147,7 @@ class SharedCommunicator(Communicator):
         used_B = max(numel * dtype.itemsize, 1)
         stride_B = 0 if common else -(-used_B // PAGE_B) * PAGE_B + SLOT_SHIFT_B
         total_B = used_B + stride_B * (self.size - 1)
-        region = self._reserve(total_B, calls.encode_allocation(numel, dtype, common=common))
+        region = self._reserve(total_B, barrier.encode_allocation(numel, dtype, common=common))
         start = stride_B * self.rank
         self._symmetric.add(region, start, used_B, common=common, stride_B=stride_B)
         return region.tensor(start, numel, dtype)
@@ -165,11 +165,11 @@ class SharedCommunicator(Communicator):
     def locks(self, count: int) -> list[Lock]:
         """Create inter-process locks that survive their holder's death, in a new shared-memory region. Collective."""
         size_B = max(count, 1) * mutex.LINE_B
-        region = self._reserve(size_B, calls.encode_allocation(size_B))
+        region = self._reserve(size_B, barrier.encode_allocation(size_B))
         if self.rank == 0:
             for i in range(count):
                 mutex.initialize(region.address + i * mutex.LINE_B)
-        self._synchronize(calls.encode_allocation(size_B))
+        self._synchronize(barrier.encode_allocation(size_B))
         return [
             mutex.RobustMutex(region, i, self._names[self.rank], self.context, timeout_s=self.timeout_s)
             for i in range(count)
@@ -178,14 +178,14 @@ class SharedCommunicator(Communicator):
     def board(self) -> Board:
         """Create per-rank progress counters in a new shared-memory region. Collective."""
         size_B = board_B(self.size)
-        region = self._reserve(size_B, calls.encode_allocation(size_B))
+        region = self._reserve(size_B, barrier.encode_allocation(size_B))
         return SharedBoard(region, self._segment, self.rank, self._names, self.context, timeout_s=self.timeout_s)
 
     def mark(self) -> int:
         """Return the end offset of the shared memory reserved so far, as a marker for `release`. Collective."""
         if self._within is not None:
             raise BadInput("mark and release work only on the communicator of all ranks, not on a group.")
-        return int(self._exchange(float(self._segment.end), calls.MARK)[0] or 0)
+        return int(self._exchange(float(self._segment.end), barrier.MARK)[0] or 0)
 
     def release(self, mark: int) -> None:
         """Free the memory reserved since ``mark`` that lies beyond the last region still in use by any process."""
@@ -201,11 +201,11 @@ class SharedCommunicator(Communicator):
         if end > mark:
             gc.collect()
             end = self._segment.find_mapped_end(mark)
-        end = max(int(e or 0) for e in self._exchange(float(end), calls.RELEASE))
+        end = max(int(e or 0) for e in self._exchange(float(end), barrier.RELEASE))
         self._symmetric.restore_allocations(held)
         if self.rank == 0:
             self._segment.truncate(end)
-        self._synchronize(calls.RELEASE)
+        self._synchronize(barrier.RELEASE)
 
     def is_common(self, x: Tensor) -> bool:
         symmetric = self._find(x)
@@ -234,13 +234,13 @@ class SharedCommunicator(Communicator):
         reduction.
         """
         symmetric = self._find(x)
-        payload = calls.encode_tensor(x) if symmetric is None else symmetric.payload
-        return symmetric, operation + payload + (0 if weight is None else calls.WEIGHTED)
+        payload = barrier.encode_tensor(x) if symmetric is None else symmetric.payload
+        return symmetric, operation + payload + (0 if weight is None else barrier.WEIGHTED)
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
         t0 = time.perf_counter()
         waited = self._enter.wait_s
-        symmetric, call = self._locate(x, calls.ALL_REDUCE, weight)
+        symmetric, call = self._locate(x, barrier.ALL_REDUCE, weight)
         if symmetric is not None and symmetric.common:
             self._reduce_common(symmetric.slices[self.rank], weight, call)
             self._synchronize(call)
@@ -292,7 +292,7 @@ class SharedCommunicator(Communicator):
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
         t0 = time.perf_counter()
         waited = self._enter.wait_s
-        symmetric, call = self._locate(x, calls.REDUCE_SCATTER, weight)
+        symmetric, call = self._locate(x, barrier.REDUCE_SCATTER, weight)
         if symmetric is None:
             self._staged_all_reduce(x, weight, call)
         elif symmetric.common:
@@ -307,7 +307,7 @@ class SharedCommunicator(Communicator):
         t0 = time.perf_counter()
         waited = self._enter.wait_s
         symmetric = self._find(x)
-        call = calls.ALL_GATHER + (calls.encode_tensor(x) if symmetric is None else symmetric.payload)
+        call = barrier.ALL_GATHER + (barrier.encode_tensor(x) if symmetric is None else symmetric.payload)
         if symmetric is not None and symmetric.common:
             self._synchronize(call)
         elif symmetric is not None:
@@ -339,7 +339,7 @@ class SharedCommunicator(Communicator):
     def _all_to_all(self, x: Tensor) -> Tensor:
         t0 = time.perf_counter()
         waited = self._enter.wait_s
-        call = calls.ALL_TO_ALL + calls.encode_tensor(x)
+        call = barrier.ALL_TO_ALL + barrier.encode_tensor(x)
         result = torch.empty_like(x)
         outgoing = x.view(self.size, -1)
         incoming = result.view(self.size, -1)
@@ -358,7 +358,7 @@ class SharedCommunicator(Communicator):
     def _broadcast(self, x: Tensor, root: int) -> Work:
         t0 = time.perf_counter()
         waited = self._enter.wait_s
-        call = calls.BROADCAST + calls.encode_tensor(x) + calls.ROOT * root
+        call = barrier.BROADCAST + barrier.encode_tensor(x) + barrier.ROOT * root
         if self.is_common(x):
             self._synchronize(call)
             self._account(t0, waited)
@@ -379,7 +379,7 @@ class SharedCommunicator(Communicator):
     def _barrier(self) -> None:
         t0 = time.perf_counter()
         waited = self._enter.wait_s
-        self._synchronize(calls.BARRIER)
+        self._synchronize(barrier.BARRIER)
         self._account(t0, waited)
 
     def _account(self, t0: float, waited_before: float) -> None:
@@ -443,7 +443,7 @@ class SharedCommunicator(Communicator):
         if self.size == 1:
             return []
         with self._enter.skip_dead_ranks():
-            self._synchronize(calls.AGREE_ON_LOST)
+            self._synchronize(barrier.AGREE_ON_LOST)
             gone = self.get_failed_ranks()
             return [p for first in range(0, self.size, _RANKS_PER_MASK) for p in self._gather_dead_ranks(gone, first)]
 
@@ -454,7 +454,7 @@ class SharedCommunicator(Communicator):
         exchange, which is not negative, or an older one of this kind, which names no living rank.
         """
         mask_of_gone = sum(1 << p - first for p in gone if first <= p < first + _RANKS_PER_MASK)
-        numbers = self._exchange(float(-1 - mask_of_gone), calls.AGREE_ON_LOST)
+        numbers = self._exchange(float(-1 - mask_of_gone), barrier.AGREE_ON_LOST)
         masks = [int(-1 - x) for x in numbers if x is not None and -math.inf < x < 0]
         return [first + bit for bit in range(_RANKS_PER_MASK) if any(mask >> bit & 1 for mask in masks)]
 
@@ -462,15 +462,15 @@ class SharedCommunicator(Communicator):
         """Create a group of the remaining ranks, as `split` does."""
         members = [p for p in range(self.size) if p not in lost]
         with self._enter.skip_dead_ranks():
-            offset = self._reserve_and_broadcast(self.control_B(len(members)), calls.WITHOUT, leader=members[0])
+            offset = self._reserve_and_broadcast(self.control_B(len(members)), barrier.WITHOUT, leader=members[0])
         group = self._group(offset, members)
         group.context = self.context
         return group
 
     def _split(self, color: int) -> Communicator:
-        colors = [int(c or 0) for c in self._exchange(float(color), calls.SPLIT)]
+        colors = [int(c or 0) for c in self._exchange(float(color), barrier.SPLIT)]
         members = [p for p in range(self.size) if colors[p] == color]
-        offset = self._reserve_and_broadcast(self.control_B(len(members)), calls.SPLIT, leader=members[0])
+        offset = self._reserve_and_broadcast(self.control_B(len(members)), barrier.SPLIT, leader=members[0])
         return self._group(offset, members)
 
     def leave(self) -> None:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.reduction import compute_slice_bounds
-from manyhands.communication.transports.shared import calls
+from manyhands.communication.transports.shared import barrier
 from manyhands.communication.transports.shared.segment import Region
 
 #: Number of tensors whose counterparts are cached; a training step uses a handful.
@@ -87,7 +87,7 @@ class SymmetricMemory:
         if len(self._cache) >= MAX_CACHED_TENSORS:
             self._cache.clear()
         parts = [[s[lo:hi] for s in slots] for lo, hi in compute_slice_bounds(key[1], self._size)]
-        symmetric = self._cache[key] = SymmetricTensor(common, calls.encode_tensor(x), slots, parts)
+        symmetric = self._cache[key] = SymmetricTensor(common, barrier.encode_tensor(x), slots, parts)
         return symmetric
 
     def detach_allocations(self, mark: int) -> list[_WeakAllocation]:

@@ -17,7 +17,7 @@ The second line is direct exchange because gloo's own operations are slower. Med
 Direct exchange also sums as `reduction` does, in rank order. Half precision is all-reduced by the same two steps,
 summed in float32 and rounded once.
 
-The weights of a mean are appended to the tensor, so that one collective is enough (`framing`).
+The weights of a mean are appended to the tensor, so that one collective is enough.
 
 Every rank must start and await the operations of a group in the same order. A `Work` must be awaited; gloo forgets a
 message whose `Work` is dropped. The file is long because it implements the whole `Communicator`.
@@ -25,6 +25,7 @@ message whose `Work` is dropped. The file is long because it implements the whol
 
 from __future__ import annotations
 
+import math
 import os
 import time
 import weakref
@@ -53,10 +54,9 @@ from manyhands.communication.communicator import (
 from manyhands.communication.reduction import compute_slice_bounds, normalize_weights, reduce_into
 from manyhands.communication.transports.external import ExternalCommunicator, PendingWork
 from manyhands.communication.transports.torch_distributed import TorchTransport, local_rows, rendezvous
-from manyhands.communication.transports.torch_distributed.framing import frame, unframe
 from manyhands.communication.transports.torch_distributed.links import LinkMonitor
 from manyhands.communication.transports.torch_distributed.store_board import StoreCounters, StoreRelay
-from manyhands.errors import BadInput, CommunicationError, Deadlock, HostUnreachable, PeerLost
+from manyhands.errors import BadInput, CommunicationError, Deadlock, HostUnreachable, PeerLost, Vetoed
 
 #: Tags from here on are reserved, one for each successive exchange; the user's are lower. No message has the first.
 FIRST_RESERVED_TAG = 2**30
@@ -68,6 +68,7 @@ LAST_RESERVED_TAG = 2**31 - 1
 dist: Any = torch.distributed
 
 _HALF = (torch.float16, torch.bfloat16)
+_TAIL = 3
 
 
 class TorchCommunicator(ExternalCommunicator):
@@ -445,3 +446,42 @@ def _copy_back(on_device: Tensor, x: Tensor) -> None:
 def _check_tag(tag: int) -> None:
     if not 0 <= tag < FIRST_RESERVED_TAG:
         raise BadInput(f"tag {tag}: a tag is an integer from 0 to {FIRST_RESERVED_TAG - 1}.")
+
+
+# -- framing -----------------------------------------------------------------------------------------------------------
+# Compute a weighted mean with one all-reduce, on backends that can only sum, by appending the weight to the tensor.
+#
+#     frame_p = (w_p·x_p, w_p, n_p, n_p·p)    n_p = 1 if w_p ≠ 0 else 0
+#     Σ_p frame_p = (Σ w·x, Σ w, n, …)        mean = Σ w·x / Σ w
+#
+# If only one rank has weight (a last batch smaller than the number of workers), its x is the mean, bit for bit, while
+# (7·x)/7 need not equal x. In that case n = 1, Σ n_p·p is that rank, and its x must be broadcast.
+
+
+def frame(x: Tensor, weight: float, rank: int) -> Tensor:
+    """Build this rank's all-reduce input for a weighted mean: ``weight * x``, followed by the weight and two values
+    that identify contributing ranks. ``x`` is float32 or wider, and is ignored if the weight is 0.
+    """
+    framed = torch.empty(x.numel() + _TAIL, dtype=x.dtype, device=x.device)
+    if weight:
+        torch.mul(x, weight, out=framed[:-_TAIL])
+    else:
+        framed[:-_TAIL].zero_()
+    framed[-_TAIL:] = torch.tensor([weight, bool(weight), rank * bool(weight)], dtype=x.dtype)
+    return framed
+
+
+def unframe(framed: Tensor, x: Tensor) -> int | None:
+    """Write the weighted mean from an all-reduced `frame` buffer into ``x``. If only one rank had a non-zero weight,
+    return that rank instead and leave ``x`` unchanged.
+    """
+    total, count, only = framed[-_TAIL:].tolist()
+    if not math.isfinite(total):
+        raise Vetoed
+    if count == 1:
+        return int(only)
+    if total:
+        torch.div(framed[:-_TAIL], total, out=x)
+    else:
+        x.zero_()
+    return None

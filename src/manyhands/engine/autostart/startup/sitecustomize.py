@@ -24,7 +24,7 @@ RECORD_VARIABLE = "MANYHANDS_START"
 #: The field ``folder`` has a variable of its own, which a user may remove to keep a child plain.
 FOLDER_VARIABLE = "MANYHANDS_ACCELERATE_FOLDER"
 #: As in `manyhands._internal.cuda_requests`.
-_CUDA_VARIABLE, _CUDA_TRANSLATOR = "MANYHANDS_CUDA_AS_CPU", "manyhands.engine.cuda_as_cpu.table:translate_cuda"
+_CUDA_VARIABLE, _CUDA_TRANSLATOR = "MANYHANDS_CUDA_AS_CPU", "manyhands.engine.cuda_as_cpu.translations:translate_cuda"
 _CUDA_LIBRARIES = "accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "safetensors", "transformers"
 _OWN_FIELDS = "prints", "report", "role", "settings", "path"
 NO_TORCH = "the script has not imported torch"

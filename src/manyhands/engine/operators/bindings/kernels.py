@@ -21,12 +21,12 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host import cpus, system
-from manyhands._internal.plain_types import is_plain_type
+from manyhands._internal.tensor_trees import is_plain_type
 from manyhands._internal.torch_compat.compiler import is_under_compiler
 from manyhands._internal.torch_compat.contexts import is_in_forward_ad, is_in_transform, is_jit_tracing
 from manyhands._internal.torch_compat.kernels import EXTENSION_PATH
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
-from manyhands._internal.torch_compat.storages import has_storage
+from manyhands._internal.torch_compat.tensors import has_storage
 from manyhands.engine.operators.bindings import library
 
 #: The type of a pointer among a kernel's arguments or in a structure. It takes bytes and None, too.
@@ -192,3 +192,19 @@ def _load_library() -> ctypes.CDLL | None:
         if functions:  # else torch has no OpenMP, and kernels use one thread
             native.mh_use_openmp((ctypes.c_void_p * len(functions))(*functions))
     return native
+
+
+def multiply(
+    a: Tensor, b: Tensor, addend: Tensor | None = None, *, out: Tensor | None = None, threads: int | None = None
+) -> Tensor:
+    """Return ``a @ b + addend``. The factors have any strides; ``addend`` is a contiguous row, or ``out`` itself."""
+    (rows, depth), columns = a.shape, b.shape[1]
+    out = a.new_empty((rows, columns)) if out is None else out
+    load_timed_kernel("mh_multiply", "lllpllpllppli")(
+        *(rows, columns, depth),
+        *(point_to(a), *a.stride()),
+        *(point_to(b), *b.stride()),
+        *(point_to(out), point_to(addend), columns if addend is out else 0),
+        threads or count_threads(),
+    )
+    return out

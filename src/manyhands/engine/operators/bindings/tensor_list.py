@@ -9,11 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.plain_types import is_plain_type
+from manyhands._internal.tensor_trees import is_plain_type
 from manyhands._internal.torch_compat.contexts import FORWARD_AD_LEVEL, is_in_transform, is_jit_tracing
 from manyhands._internal.torch_compat.modes import dispatch_mode_count, function_mode_count
-from manyhands._internal.torch_compat.storages import has_storage
-from manyhands._internal.torch_compat.tensors import is_zero_tensor, make_layout_check
+from manyhands._internal.torch_compat.tensors import has_storage, is_zero_tensor, make_layout_check
 from manyhands.engine.operators.bindings import kernels
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.kernels import is_torch_tracing, load_kernel

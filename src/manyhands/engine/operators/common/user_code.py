@@ -11,8 +11,7 @@ from types import BuiltinFunctionType, FunctionType
 from torch import nn
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat.layers import BOOLEAN_DISPATCH_MODULE
-from manyhands._internal.torch_compat.modules import PRIVATE_CALL_METHODS
+from manyhands._internal.torch_compat.modules import BOOLEAN_DISPATCH_MODULE, PRIVATE_CALL_METHODS
 
 #: The methods through which torch's layers and containers compute a call.
 CALL_METHODS = (

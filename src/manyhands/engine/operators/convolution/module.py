@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -11,11 +12,10 @@ from torch.nn import functional
 
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
-from manyhands._internal.torch_compat.layers import conv_forward, conv_pad_widths
+from manyhands._internal.torch_compat.modules import conv_forward, conv_pad_widths
 from manyhands.engine.operators import convolution
 from manyhands.engine.operators.bindings import kernels
-from manyhands.engine.operators.convolution.algorithm import get_conv_algorithm
-from manyhands.engine.operators.convolution.function import MEMORY_FORMATS, convolve
+from manyhands.engine.operators.convolution.algorithm import ConvAlgorithm, ConvOperands, get_conv_algorithm
 from manyhands.engine.operators.convolution.problem import FLOAT_B, ConvAxis, ConvPass, ConvProblem
 from manyhands.engine.operators.convolution.rule import choose_conv_algorithm
 from manyhands.engine.operators.convolution.traffic import compute_traffic_bound
@@ -23,6 +23,8 @@ from manyhands.engine.operators.operator import AUTO, TORCH, Operator
 from manyhands.errors import BadInput
 
 Sizes = tuple[int, ...]
+#: Indexed by the flag ``channels_last``.
+MEMORY_FORMATS = (torch.contiguous_format, torch.channels_last)
 
 
 class ConvCall(NamedTuple):
@@ -193,3 +195,70 @@ def _is_channels_last(shape: Sizes, strides: Sizes) -> bool:
     image, channel, row, column = strides
     ordered = column >= channel * shape[1] and row >= column * shape[3] and image >= row * shape[2]
     return ordered and channel > 0 and row * shape[2] != channel
+
+
+def convolve(
+    algorithm: ConvAlgorithm, problem: ConvProblem, input: Tensor, weight: Tensor, bias: Tensor | None
+) -> Tensor:
+    """Convolve a batch of images with any memory strides, using ``algorithm``."""
+    input, weight = (
+        _make_contiguous(input, problem.channels_last),
+        _make_contiguous(weight, problem.weight_channels_last),
+    )
+    compute = _ConvolutionFunction.apply if torch.is_grad_enabled() else _forward
+    output: Tensor = compute(input, weight, None if bias is None else bias.contiguous(), algorithm, problem)
+    return output
+
+
+def _make_contiguous(tensor: Tensor, channels_last: bool) -> Tensor:
+    return tensor.contiguous(memory_format=MEMORY_FORMATS[channels_last])
+
+
+def _empty(shape: Sequence[int], channels_last: bool) -> Tensor:
+    return torch.empty(shape, dtype=torch.float32, device="cpu", memory_format=MEMORY_FORMATS[channels_last])
+
+
+def _forward(
+    input: Tensor, weight: Tensor, bias: Tensor | None, algorithm: ConvAlgorithm, problem: ConvProblem
+) -> Tensor:
+    shape = problem.batch, problem.groups * problem.outputs, problem.y.output, problem.x.output
+    output = _empty(shape, problem.channels_last)
+    algorithm.compute_(problem, ConvPass.FORWARD, ConvOperands(input, weight, output, bias))
+    return output
+
+
+class _ConvolutionFunction(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any, input: Tensor, weight: Tensor, bias: Tensor | None, algorithm: ConvAlgorithm, problem: ConvProblem
+    ) -> Tensor:
+        ctx.save_for_backward(input, weight)
+        ctx.call = algorithm, problem, (input.shape, weight.shape)
+        return _forward(input, weight, bias, algorithm, problem)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        input, weight = ctx.saved_tensors
+        algorithm, problem, shapes = ctx.call
+        needed = ctx.needs_input_grad[:3]
+        # Hooks on saved tensors and assignments to `.data` may have changed dtypes, shapes and strides since forward.
+        usable = kernels.can_compute(gradient, input, weight) and (input.shape, weight.shape) == shapes
+        if torch.is_grad_enabled() or not usable:
+            _, _, _, stride, padding, dilation = zip(problem.y, problem.x, strict=True)
+            settings = weight.shape[:1], stride, padding, dilation, False, (0, 0), problem.groups
+            results = torch.ops.aten.convolution_backward(gradient, input, weight, *settings, needed)
+            return *(result if need else None for result, need in zip(results, needed, strict=True)), None, None
+        input, weight = (
+            _make_contiguous(input, problem.channels_last),
+            _make_contiguous(weight, problem.weight_channels_last),
+        )
+        gradient = _make_contiguous(gradient, problem.channels_last)
+        grad_bias = gradient.sum((0, 2, 3)) if needed[2] else None
+        grad_input = grad_weight = None
+        if needed[1]:
+            grad_weight = _empty(weight.shape, problem.weight_channels_last)
+            algorithm.compute_(problem, ConvPass.WEIGHT_GRADIENT, ConvOperands(input, grad_weight, gradient))
+        if needed[0]:  # last, so that the layer before finds it in the cache
+            grad_input = _empty(input.shape, problem.channels_last)
+            algorithm.compute_(problem, ConvPass.INPUT_GRADIENT, ConvOperands(grad_input, weight, gradient))
+        return grad_input, grad_weight, grad_bias, None, None

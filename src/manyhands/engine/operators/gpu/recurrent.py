@@ -37,8 +37,7 @@ from torch import Tensor
 from torch.nn.functional import linear
 
 from manyhands.engine.operators.bindings.kernels import is_plain, is_torch_tracing
-from manyhands.engine.operators.recurrence.reference import backward_by_autograd, step_cell
-from manyhands.engine.operators.recurrence.stack import GATES
+from manyhands.engine.operators.recurrence.stack import GATES, backward_by_autograd, step_cell
 from manyhands.errors import BadInput, UnknownName
 
 #: The version that the tests compile with. An older torch brings an older one along, and computes by itself.

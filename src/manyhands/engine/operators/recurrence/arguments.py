@@ -11,8 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
-from manyhands._internal.torch_compat.layers import recurrent_weight_names
-from manyhands._internal.torch_compat.modules import own_parameters
+from manyhands._internal.torch_compat.modules import own_parameters, recurrent_weight_names
 from manyhands.engine.operators.recurrence.stack import StackShape
 
 

@@ -4,7 +4,7 @@
     wavefront   The same, with the layers on different cores. It needs two layers or more, in one direction.
     triton      On a GPU, and only if asked for. It takes neither packed sequences nor a budget.
 
-All equal torch up to rounding; torch computes an LSTM with ``proj_size``. The formulas are in `reference`, the use of
+All equal torch up to rounding; torch computes an LSTM with ``proj_size``. The formulas are in `stack`, the use of
 threads in `fused` (Appleyard et al. 2016), and what a budget counts in `budget` (Gruslys et al. 2016).
 
     lstm = LSTM(128, 128, 2, memory="10MB")

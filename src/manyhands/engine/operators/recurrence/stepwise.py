@@ -2,7 +2,7 @@
 
 Torch's own recurrent kernels (oneDNN, cuDNN) do not report beforehand what they will allocate. Here every operator
 writes into the tape or the scratch. The cost is some ten calls from Python for each step and layer, forward and
-backward: on a GPU, expect that to be much slower than cuDNN. The formulas are those of `reference`.
+backward: on a GPU, expect that to be much slower than cuDNN. The formulas are those of `stack.reference`.
 """
 
 from __future__ import annotations

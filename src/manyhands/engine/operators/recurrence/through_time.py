@@ -18,13 +18,12 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat.compiler import disable_compiler_lazily, is_compiler_loaded
-from manyhands._internal.torch_compat.storages import has_storage
+from manyhands._internal.torch_compat.tensors import has_storage
 from manyhands.engine.operators.bindings.kernels import is_plain
 from manyhands.engine.operators.operator import TORCH
 from manyhands.engine.operators.recurrence.budget import BudgetUsage, SweepMethod
-from manyhands.engine.operators.recurrence.reference import backward_by_autograd, reference
 from manyhands.engine.operators.recurrence.schedule import RecomputationSchedule, TapeAction
-from manyhands.engine.operators.recurrence.stack import StackShape, SweepOperands
+from manyhands.engine.operators.recurrence.stack import StackShape, SweepOperands, backward_by_autograd, reference
 from manyhands.errors import BadInput
 
 

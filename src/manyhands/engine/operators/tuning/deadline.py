@@ -116,14 +116,14 @@ def meet_deadline(
     if (accuracy_loss, accuracy) != (None, None) and not callable(accuracy):
         raise BadInput(f"accuracy={accuracy!r}: a loss of accuracy must be measured. Give a function of the model.")
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        trials = _SettingEvaluator(model, inputs, parse_workspace_limit(workspace), accuracy, fresh)
+        evaluator = _SettingEvaluator(model, inputs, parse_workspace_limit(workspace), accuracy, fresh)
         tried: list[InferenceSetting] = []
 
         def is_in_time(batch_size: int) -> bool:
             if progress is not None:
                 progress(f"measuring batch size {batch_size}")
             try:
-                tried.append(trials.evaluate(batch_size, accuracy_loss, deadline_s))
+                tried.append(evaluator.evaluate(batch_size, accuracy_loss, deadline_s))
             except TooLittleWorkspace:
                 if not tried:
                     raise
@@ -134,16 +134,16 @@ def meet_deadline(
         search_sizes(is_in_time, max_size)
         for i in sorted(range(len(tried)), key=lambda i: -tried[i].samples_per_s):
             if tried[i].p95_s <= deadline_s:
-                best = tried[i] = trials.time_setting(
+                best = tried[i] = evaluator.time_setting(
                     tried[i].batch_size, tried[i].tuning, deadline_s, MAX_CONFIRMATION_RUNS
                 )
                 if best.p95_s <= deadline_s:
                     break
         else:
             best = tried[0]
-        missing = "" if best.p95_s <= deadline_s else _explain_missed_deadline(trials, best, deadline_s)
+        missing = "" if best.p95_s <= deadline_s else _explain_missed_deadline(evaluator, best, deadline_s)
         return DeadlineResult(
-            deadline_s, best, sorted(tried, key=lambda s: s.batch_size), trials.get_accuracy({}), missing
+            deadline_s, best, sorted(tried, key=lambda s: s.batch_size), evaluator.get_accuracy({}), missing
         )
 
 
@@ -270,17 +270,17 @@ def _get_approximate_layers(tuning: TuningResult) -> dict[str, str]:
     return {layer.name: layer.algorithm for layer in tuning.layers if layer.is_approximate}
 
 
-def _explain_missed_deadline(trials: _SettingEvaluator, nearest: InferenceSetting, deadline_s: float) -> str:
+def _explain_missed_deadline(evaluator: _SettingEvaluator, nearest: InferenceSetting, deadline_s: float) -> str:
     """Explain by how much a single sample misses the deadline, and what would help."""
     text = f"One sample takes {1e3 * nearest.p95_s:.3g} ms, {nearest.p95_s / deadline_s:.3g} times the deadline."
-    coarsest = trials.evaluate(1, math.inf, deadline_s)
+    coarsest = evaluator.evaluate(1, math.inf, deadline_s)
     used = _get_approximate_layers(coarsest.tuning)
     if used != _get_approximate_layers(nearest.tuning):
         text += f" With 8 bits wherever they are faster it takes {1e3 * coarsest.p95_s:.3g} ms"
         text += (
             "."
             if coarsest.accuracy is None
-            else f" and loses {max(trials.compute_accuracy_loss(used), 0):g} points of accuracy."
+            else f" and loses {max(evaluator.compute_accuracy_loss(used), 0):g} points of accuracy."
         )
         if coarsest.p95_s <= deadline_s:
             return f"{text} Allow that with accuracy_loss (--accuracy-loss)."

@@ -41,9 +41,8 @@ from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.defer.placeholders import make_placeholder
 from manyhands.engine.tape.ir.calls import TensorMetadata, is_foreign_function, is_in_place
 from manyhands.engine.tape.lower.builder import takes_arguments
-from manyhands.engine.tape.match.arguments import ARGS, KWARGS
+from manyhands.engine.tape.match.arguments import ARGS, KWARGS, NUMBERS
 from manyhands.engine.tape.match.log import DESCRIPTIONS
-from manyhands.engine.tape.match.numbers import NUMBERS
 
 #: These neither read nor write values, unless the first argument is a placeholder of which they take an alias.
 _ALIASES, _IDLE = frozenset({"data", "detach"}), DESCRIPTIONS - {"type"} | {"grad"}
@@ -53,7 +52,7 @@ _EXPORTS = frozenset({"numpy", "__array__", "__dlpack__", "data_ptr", "untyped_s
 #: Seconds that a deferred call and each of its elements save, and that any other call and each computation cost.
 CALL_GAIN_S, ELEMENT_GAIN_S, CALL_LOSS_S, COMPUTATION_LOSS_S = 1e-6, 1e-10, 1e-6, 2e-5
 #: The number of steps after which the gain is judged.
-TRIAL_STEPS = 4
+JUDGED_STEPS = 4
 MAX_EDGES, MAX_PROGRAMS = 50_000, 8
 
 
@@ -100,7 +99,7 @@ class UpdateDeferral(TorchFunctionMode):
             finally:
                 self.leave()  # again, after a signal
             self._steps += 1
-            if self._steps == TRIAL_STEPS and self._gain_s <= 0:
+            if self._steps == JUDGED_STEPS and self._gain_s <= 0:
                 self.reason = self.reason or "few of its calls work element by element"
 
     def leave(self) -> None:

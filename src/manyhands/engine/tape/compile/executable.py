@@ -12,7 +12,9 @@ import functools
 import itertools
 import operator
 import struct
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from time import perf_counter
 from typing import Any
 
@@ -26,6 +28,7 @@ from manyhands.engine.operators.bindings import kernels, library
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import Arena, Placement
+from manyhands.engine.tape.ir import verifier
 from manyhands.engine.tape.ir.instructions import (
     Instruction,
     Kernel,
@@ -35,11 +38,11 @@ from manyhands.engine.tape.ir.instructions import (
     View,
     flatten,
 )
+from manyhands.engine.tape.ir.printer import format_code
 from manyhands.engine.tape.ir.reasons import Cause, ConcurrentDraw, UnrecordableStep
 from manyhands.engine.tape.ir.sizes import Real, Size, find_last_symbol
 from manyhands.engine.tape.ir.switches import use_autocast
-from manyhands.engine.tape.ir.tables import compile_table
-from manyhands.engine.tape.ir.view_rows import is_small_block, plan_block_copy
+from manyhands.engine.tape.ir.tables import compile_table, is_small_block, plan_block_copy
 
 #: The words of ``Head`` in ``runtime/program.cpp``.
 HEAD_WORDS = 3
@@ -433,3 +436,52 @@ def find_kernel(name: str) -> tuple[int, str | None]:
         return address, None
     describe.restype = ctypes.c_char_p
     return address, describe().decode().translate(str.maketrans("pif", "Pqd"))
+
+
+class NativeProgram(Executable):
+    """An `Executable` that is at first bound to these ``sizes``."""
+
+    def __init__(
+        self,
+        code: Sequence[Instruction],
+        arena: Arena,
+        *,
+        kept: Collection[ProgramBuffer],
+        threads: int,
+        sizes: Sequence[int] = (),
+        movable: Collection[ProgramBuffer] = (),
+        stage_ends: Collection[Instruction] = (),
+    ) -> None:
+        super().__init__(code, arena, threads=threads, kept=kept, movable=movable, stage_ends=stage_ends)
+        self.bind(list(sizes))
+        if verifier.is_enabled:
+            sizes_B = self._table.evaluate(self.sizes, self.sizes)[self._size_indices]
+            spans = map(range, self._placement.starts_B, self._placement.starts_B + sizes_B.astype(int))
+            verifier.check_placement(code, dict(zip(self._placement.buffers, spans, strict=True)), kept, self.arena_B)
+
+    def __str__(self) -> str:
+        return format_code(self.code)
+
+    def count_torch_calls(self) -> collections.Counter[str]:
+        """Count the operators that torch computes, by name."""
+        return count_torch_calls(self.code)
+
+    def profile(self, rounds: int = 5) -> list[tuple[Instruction, float]]:
+        """Run all instructions one by one; return the shortest time of each, in seconds."""
+        code = [x for x in self.code if not isinstance(x, PauseInstruction)]
+        paused = [y for x in code for y in (x, PauseInstruction(set(), set()))]
+        single = Executable(paused, Arena(), threads=self.threads, movable=self._numbers)
+        single.bind(self.sizes)
+        single.move((buffer, self.to_bytes(buffer)) for buffer in self._numbers)
+        times = [float("inf")] * len(code)
+        for _, index in itertools.product(range(rounds), range(len(code))):
+            began = time.perf_counter()
+            single.run(index)
+            times[index] = min(times[index], time.perf_counter() - began)
+        code = [replace(x, flops=self.evaluate(x.flops)) if isinstance(x, Kernel) else x for x in code]
+        return list(zip(code, times, strict=True))
+
+
+def count_torch_calls(code: Sequence[Instruction]) -> collections.Counter[str]:
+    """Count the operators that torch computes, by name."""
+    return collections.Counter(operator_name(x.operator) for x in code if isinstance(x, TorchCall))

@@ -23,8 +23,15 @@ from manyhands.engine.tape.ir.maps import (
     list_strides,
     may_overlap_itself,
 )
-from manyhands.engine.tape.ir.shapes import count_threads, divide_evenly, divide_up, is_symbolic, round_up
-from manyhands.engine.tape.ir.sizes import get_hint, maximum
+from manyhands.engine.tape.ir.sizes import (
+    count_threads,
+    divide_evenly,
+    divide_up,
+    get_hint,
+    is_symbolic,
+    maximum,
+    round_up,
+)
 
 MAX_TILE = 1024
 MAX_OPERANDS = 5

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat.storages import swap_storages
+from manyhands._internal.torch_compat.tensors import swap_storages
 from manyhands.engine.tape.compile.executable import Executable
 from manyhands.engine.tape.ir import memory
 from manyhands.engine.tape.ir.instructions import View

@@ -16,16 +16,18 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.plain_types import is_plain_type
+from manyhands._internal.tensor_trees import is_plain_type
 from manyhands._internal.torch_compat.autograd import get_hook_tables
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
-from manyhands._internal.torch_compat.storages import STORAGE_ID, has_storage, storage_id
 from manyhands._internal.torch_compat.tensors import (
+    STORAGE_ID,
+    has_storage,
     increment_versions,
     is_zero_tensor,
     make_kind_check,
     make_layout_check,
     set_tensor_versions,
+    storage_id,
     swap_tensors,
     tensor_version,
     view_base,

@@ -25,8 +25,13 @@ from manyhands._internal.torch_compat.placeholders import (
     make_deferred_tensor,
     resize_deferred_tensors,
 )
-from manyhands._internal.torch_compat.storages import STORAGE_ID, count_storage_users, storage_id
-from manyhands._internal.torch_compat.tensors import count_tensor_users, swap_tensors
+from manyhands._internal.torch_compat.tensors import (
+    STORAGE_ID,
+    count_storage_users,
+    count_tensor_users,
+    storage_id,
+    swap_tensors,
+)
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.ir.calls import TensorMetadata

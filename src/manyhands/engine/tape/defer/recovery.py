@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_modes
-from manyhands._internal.torch_compat.storages import storage_id
+from manyhands._internal.torch_compat.tensors import storage_id
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.engine.tape.ir.calls import copy_values_
 from manyhands.engine.tape.ir.deferrable import is_view

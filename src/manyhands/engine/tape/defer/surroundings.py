@@ -14,10 +14,10 @@ from manyhands._internal.torch_compat.contexts import (
     is_in_forward_ad,
     is_in_transform,
     is_jit_tracing,
+    is_profiling,
     saved_tensors_hooks,
 )
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
-from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.tensor_list import plan_has_duals
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow

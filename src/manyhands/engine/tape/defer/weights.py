@@ -20,8 +20,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host.process_memory import FileMapping, list_file_mappings
-from manyhands._internal.torch_compat.storages import has_storage, storage_id
-from manyhands._internal.torch_compat.tensors import make_layout_check, tensor_version
+from manyhands._internal.torch_compat.tensors import has_storage, make_layout_check, storage_id, tensor_version
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import WalkerRow
 from manyhands.engine.tape.compile.arena import Arena

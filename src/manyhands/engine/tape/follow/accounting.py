@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from manyhands.engine.tape.defer.costs import CALL_S, GAIN, TRANSITION_S
-from manyhands.engine.tape.follow.states import Scope
-from manyhands.engine.tape.follow.step import STEP_DIFFERS_REASON, FollowedStep
+from manyhands.engine.tape.follow.step import STEP_DIFFERS_REASON, FollowedStep, Scope
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL
 from manyhands.engine.tape.policy.decisions import VARYING_CALLS

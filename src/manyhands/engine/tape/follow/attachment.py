@@ -22,7 +22,7 @@ from manyhands._internal.torch_compat.modes import function_mode_count, without_
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, own_children, own_parameters
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import WalkerRow
-from manyhands.engine.tape.follow import interception, packed_sequences
+from manyhands.engine.tape.follow import interception, rewrites
 from manyhands.engine.tape.follow.boundaries import CALLER_FRAMES, find_site
 from manyhands.engine.tape.follow.follower import Follower
 from manyhands.engine.tape.follow.step import remove_finished_modes
@@ -121,7 +121,7 @@ def _call_followed(
 
 def _takes_packed(follower: Follower, module: nn.Module, x: PackedSequence) -> bool:
     step = follower.step
-    return step is not None and packed_sequences.takes_layer(module) and step.takes_packed(x.data)
+    return step is not None and rewrites.takes_layer(module) and step.takes_packed(x.data)
 
 
 def _is_frozen(module: nn.Module) -> bool:

@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from manyhands._internal.call_stack import FRAMEWORKS, get_owner
-from manyhands._internal.torch_compat.storages import has_storage
+from manyhands._internal.torch_compat.tensors import has_storage
 from manyhands.engine.tape.ir.calls import SlotRole
 from manyhands.engine.tape.match.tape import Tape
 

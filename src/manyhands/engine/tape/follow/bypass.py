@@ -10,9 +10,8 @@ from manyhands.engine.tape.follow import interception
 from manyhands.engine.tape.follow.step import FollowedStep
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.policy.backoff import TOO_SMALL
-from manyhands.engine.tape.policy.decisions import TOO_DIVIDED
+from manyhands.engine.tape.policy.decisions import TOO_DIVIDED, StepStartRecord
 from manyhands.engine.tape.policy.ledger import TimeAccount
-from manyhands.engine.tape.policy.starts import StepStartRecord
 from manyhands.engine.tape.policy.store import ProgramStore
 
 #: A bypass begins after this many steps in a row that were given up, if nothing native has gained between them.

@@ -20,8 +20,7 @@ from manyhands._internal.draws import GENERATOR
 from manyhands._internal.torch_compat.contexts import saved_tensors_hooks
 from manyhands.engine.tape.defer.surroundings import CHECKPOINT, PLAIN, Surroundings
 from manyhands.engine.tape.follow import interception
-from manyhands.engine.tape.follow.states import Scope
-from manyhands.engine.tape.follow.step import FollowedStep
+from manyhands.engine.tape.follow.step import FollowedStep, Scope
 from manyhands.engine.tape.ir.instructions import flatten
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 

@@ -21,7 +21,7 @@ from manyhands._internal.torch_patches import Patch
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import WalkerRow
 from manyhands.engine.tape.ir.reasons import Cause, Reason
-from manyhands.engine.tape.replay.reducers import mark_reduced
+from manyhands.engine.tape.replay.gradients import mark_reduced
 
 ORDERED_HOOKS = Reason("DistributedDataParallel has mixed precision or a delayed exchange", Cause.DDP)
 LATE_ENTRY = Reason("DistributedDataParallel is called in the middle of a step", Cause.DDP)

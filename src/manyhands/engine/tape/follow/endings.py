@@ -18,9 +18,17 @@ from manyhands.engine.tape.defer.costs import BYTE_S, OPERATOR_S, TRANSITION_S
 from manyhands.engine.tape.defer.placeholders import can_be_replaced
 from manyhands.engine.tape.follow.boundaries import has_other_float
 from manyhands.engine.tape.follow.side_calls import learn_side_call
-from manyhands.engine.tape.follow.states import CLOSED, LOGGING, RECORDING_TAPE, REPLAYING, Scope
 from manyhands.engine.tape.follow.steady import add_opening
-from manyhands.engine.tape.follow.step import NO_IDS, STEP_DIFFERS_REASON, FollowedStep
+from manyhands.engine.tape.follow.step import (
+    CLOSED,
+    LOGGING,
+    NO_IDS,
+    RECORDING_TAPE,
+    REPLAYING,
+    STEP_DIFFERS_REASON,
+    FollowedStep,
+    Scope,
+)
 from manyhands.engine.tape.ir.calls import (
     END_OF_CHECKPOINT,
     END_OF_REGION,
@@ -31,12 +39,12 @@ from manyhands.engine.tape.ir.calls import (
 )
 from manyhands.engine.tape.ir.functions import CUSTOM_FUNCTION, PureFunction
 from manyhands.engine.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason, UnrecordableStep, match_step_errors
+from manyhands.engine.tape.match.arguments import takes_tensors
 from manyhands.engine.tape.match.log import EARLIER_GRAPH, CallLog
-from manyhands.engine.tape.match.numbers import takes_tensors
 from manyhands.engine.tape.match.tape import MISS, Tape
 from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL
-from manyhands.engine.tape.policy.idle_calls import is_first_call_unused
 from manyhands.engine.tape.policy.loops import NEXT_LAYER, NEXT_ROUND, ParameterCall
+from manyhands.engine.tape.policy.step_extent import is_first_call_unused
 from manyhands.engine.tape.replay.gradients import HOOK_REASON, ParameterHooks
 from manyhands.engine.tape.replay.regions.replay import RegionReplay
 from manyhands.engine.tape.replay.steps import TapeReplay

@@ -12,8 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from manyhands._internal.plain_types import is_plain_type
-from manyhands._internal.tensor_trees import list_tensors
+from manyhands._internal.tensor_trees import is_plain_type, list_tensors
 from manyhands._internal.torch_compat.modes import without_function_modes
 
 MODULES = nn.TransformerEncoder, nn.TransformerEncoderLayer, nn.MultiheadAttention

@@ -19,9 +19,8 @@ from torch import Tensor
 from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat.compiler import get_frame_compiler, is_under_compiler
-from manyhands._internal.torch_compat.contexts import get_backward_number, is_in_backward
+from manyhands._internal.torch_compat.contexts import get_backward_number, is_in_backward, is_profiling
 from manyhands._internal.torch_compat.modes import dispatch_mode_count, function_mode_count, push_function_mode
-from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engine.operators.bindings import kernels
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
@@ -32,24 +31,22 @@ from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S
 from manyhands.engine.tape.follow import accounting, concurrent_passes, data_parallel, endings, interception
 from manyhands.engine.tape.follow.bypass import Bypass
 from manyhands.engine.tape.follow.checkpoints import follow_checkpoint
-from manyhands.engine.tape.follow.inner_passes import run_inner_pass
 from manyhands.engine.tape.follow.routing import cast_result
-from manyhands.engine.tape.follow.states import CLOSED, Scope
+from manyhands.engine.tape.follow.side_calls import run_inner_pass
 from manyhands.engine.tape.follow.steady import STEP, STORE, Opening
-from manyhands.engine.tape.follow.step import FollowedStep, remove_finished_modes
+from manyhands.engine.tape.follow.step import CLOSED, FollowedStep, Scope, remove_finished_modes
 from manyhands.engine.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
 from manyhands.engine.tape.ir.switches import find_caching_block, read_autocast
 from manyhands.engine.tape.match.log import find_kind_obstacle
 from manyhands.engine.tape.match.subclasses import SUBCLASS
 from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL, Backoff
-from manyhands.engine.tape.policy.early_start import LATE_START
 from manyhands.engine.tape.policy.ledger import NATIVE, TimeAccount
+from manyhands.engine.tape.policy.step_extent import LATE_START
 from manyhands.engine.tape.policy.store import ProgramStore
 from manyhands.engine.tape.replay.gradients import GradientBuffers
-from manyhands.engine.tape.replay.native_pass import NativePass
 from manyhands.engine.tape.replay.retained import can_retain
 from manyhands.engine.tape.replay.step_policy import REPEATABLE, StepPolicy
-from manyhands.engine.tape.replay.steps import TapeReplay
+from manyhands.engine.tape.replay.steps import NativePass, TapeReplay
 
 RAISED_ERROR = Reason("the step has raised an error")
 _STEP = Scope.STEP  # looking up a member takes as long as a call
@@ -453,7 +450,7 @@ class Follower:
         finally:
             self._resume(pause, None)
         if step.native_calls:
-            # A region with gradients may be on trial, and no step is there to be judged as a whole.
+            # A region with gradients may have a provisional program, and no step is there to be judged as a whole.
             if (
                 step.saved_s < 0
                 and pause.step is None

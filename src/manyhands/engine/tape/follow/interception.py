@@ -23,9 +23,9 @@ from torch.compiler import is_dynamo_compiling
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import replaying_threads
-from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.tensor_rows import wrap_collation, wrap_fetch
+from manyhands._internal.tensor_trees import is_parameter_type
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, FUNCTION_APPLY_OWNER, MAKE_GRADS, RUN_ENGINE
 from manyhands._internal.torch_compat.compiler import COMPILED_CALL_ENTRY, is_compiler_loaded, skip_own_frames
 from manyhands._internal.torch_compat.contexts import (
@@ -68,7 +68,7 @@ from manyhands.engine.tape.ir.instructions import flatten
 from manyhands.engine.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
 from manyhands.engine.tape.match.log import CallLog
 from manyhands.engine.tape.match.subclasses import is_followable
-from manyhands.engine.tape.policy.idle_calls import IdleCalls
+from manyhands.engine.tape.policy.step_extent import IdleCalls
 from manyhands.engine.tape.replay.gradients import ParameterHooks
 
 BACKWARD_HOOK = Reason("a module has a backward hook", Cause.HOOK)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.plain_types import is_parameter_type, is_plain_type
+from manyhands._internal.tensor_trees import is_parameter_type, is_plain_type
 from manyhands._internal.torch_compat.modes import (
     are_subclasses_enabled,
     dispatch_mode_count,
@@ -25,19 +25,24 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
     without_subclasses,
 )
-from manyhands._internal.torch_compat.storages import IDENTITY_ATTRIBUTES
-from manyhands._internal.torch_compat.tensors import list_sparse_entries
+from manyhands._internal.torch_compat.tensors import IDENTITY_ATTRIBUTES, list_sparse_entries
 from manyhands.engine.operators.bindings import kernels
 from manyhands.engine.operators.half_precision import is_widened
 from manyhands.engine.tape.defer.costs import TRANSITION_S
 from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, is_plain_input
 from manyhands.engine.tape.defer.placeholders import resolve
-from manyhands.engine.tape.follow import boundaries, interception, packed_sequences, rewrites, side_calls
+from manyhands.engine.tape.follow import boundaries, interception, rewrites, side_calls
 from manyhands.engine.tape.follow.endings import cut_region, deviate, run_logged
-from manyhands.engine.tape.follow.single_calls import table
+from manyhands.engine.tape.follow.single_calls import dispatch
 from manyhands.engine.tape.follow.single_calls.large_inputs import SPARSE
-from manyhands.engine.tape.follow.states import CLOSED, LOGGING, Scope
-from manyhands.engine.tape.follow.step import NUMBERS_AND_NONE, FollowedStep, remove_finished_modes
+from manyhands.engine.tape.follow.step import (
+    CLOSED,
+    LOGGING,
+    NUMBERS_AND_NONE,
+    FollowedStep,
+    Scope,
+    remove_finished_modes,
+)
 from manyhands.engine.tape.ir.calls import copy_results, has_side_effect, is_in_place
 from manyhands.engine.tape.ir.instructions import flatten
 from manyhands.engine.tape.ir.reasons import Cause, Reason, match_step_errors
@@ -59,7 +64,7 @@ _ACCESSES = _LEAF_ACCESS | _OUTSIDE_READS
 _WITHOUT_WEIGHTS = NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype, torch.device}
 _READING = READS | EXPORTS | SEARCHES
 _EQUALITIES = frozenset({Tensor.__eq__, Tensor.__ne__})
-_REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | _EQUALITIES | {torch.as_tensor, *packed_sequences.REWRITES}
+_REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | _EQUALITIES | {torch.as_tensor, *rewrites.REWRITES}
 _is_grad_enabled, _is_inference = torch.is_grad_enabled, torch.is_inference_mode_enabled
 _as_tensor = torch.as_tensor
 _DATA: Any = Tensor.data
@@ -116,7 +121,7 @@ def __torch_function__(step: FollowedStep, func: Any, types: Any, args: Any = ()
         remove_finished_modes()
         if step.reason and dispatch_mode_count():  # under which torch finds no handler for placeholders
             args, kwargs = resolve(args), kwargs and {name: resolve(x) for name, x in kwargs.items()}
-    elif step.state is CLOSED and func in table.RULES and step.may_learn_cuts and not step.reason:
+    elif step.state is CLOSED and func in dispatch.RULES and step.may_learn_cuts and not step.reason:
         result = _compute_alone(step, func, args, kwargs or {})
     return step.pass_on(func, args, kwargs or {}) if result is MISS else result
 
@@ -135,7 +140,7 @@ def _rewrite(step: FollowedStep, func: Any, types: Any, args: Sequence[Any]) -> 
             return step.__torch_function__(func, types, (args[0], index, *args[2:]))
         place = rewrites.find_mask(args) if step.may_learn_cuts and step.first is not None else None
         return MISS if place is None or "masks" in disabled else _select(step, func, types, args, place)
-    if func in packed_sequences.REWRITES:
+    if func in rewrites.REWRITES:
         return _rewrite_packed(step, func, args) if len(args) > 2 and type(args[1]) is Tensor else MISS
     if ("sparse_products" if func in rewrites.PRODUCTS else "trivial_calls") in disabled:
         return MISS
@@ -162,7 +167,7 @@ def _rewrite_packed(step: FollowedStep, func: Any, args: Sequence[Any]) -> Any:
         return MISS
     if step.shares_memory(counts):
         (counts,) = step.call(copy_results, counts)
-    return packed_sequences.REWRITES[func](step.call, data, counts, *others) or MISS
+    return rewrites.REWRITES[func](step.call, data, counts, *others) or MISS
 
 
 def _select(step: FollowedStep, func: Any, types: Any, args: Sequence[Any], place: int) -> Any:
@@ -211,7 +216,7 @@ def _compute_alone(step: FollowedStep, func: Any, args: Sequence[Any], kwargs: M
     was_active, kernels.deferral.is_active = kernels.deferral.is_active, False
     try:
         with step.lock, interception.hide_step():
-            if (native := table.choose(func, args, kwargs)) is None:
+            if (native := dispatch.choose(func, args, kwargs)) is None:
                 return MISS
             result = native.run()
     finally:

@@ -13,20 +13,20 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.torch_compat.modes import function_mode_count
-from manyhands._internal.torch_compat.storages import has_storage, storage_id
-from manyhands._internal.torch_compat.tensors import tensor_version
+from manyhands._internal.torch_compat.modes import function_mode_count, is_only_function_mode, without_function_modes
+from manyhands._internal.torch_compat.tensors import has_storage, storage_id, tensor_version
 from manyhands.engine.tape.defer.exports import CHANGED_RESULT
-from manyhands.engine.tape.follow.boundaries import FACTORIES
+from manyhands.engine.tape.follow.boundaries import FACTORIES, find_site
 from manyhands.engine.tape.follow.rewrites import INDEXING
 from manyhands.engine.tape.follow.step import FollowedStep
-from manyhands.engine.tape.ir.calls import copy_results, copy_values_, has_side_effect, is_foreign_function
+from manyhands.engine.tape.ir.calls import SlotRole, copy_results, copy_values_, has_side_effect, is_foreign_function
 from manyhands.engine.tape.ir.functions import PureFunction
 from manyhands.engine.tape.ir.instructions import flatten
 from manyhands.engine.tape.ir.memory import compute_checksum
 from manyhands.engine.tape.match.log import DESCRIPTIONS
 from manyhands.engine.tape.match.subclasses import PLAIN_TYPES, substitute
 from manyhands.engine.tape.match.tape import MISS
+from manyhands.engine.tape.replay.gradients import ParameterHooks, run_accumulating_pass
 
 #: This bounds the memory of the known calls of one function.
 MAX_SIDE_CALLS = 4096
@@ -180,3 +180,45 @@ def _list_numbers(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> 
     if func in INDEXING:
         found = [x for part in found if type(part) is slice for x in (part.start, part.stop, part.step)]
     return [x for x in found if type(x) is Tensor and not (x.dim() or x.requires_grad) and x.dtype is not torch.bool]
+
+
+# -- inner passes ------------------------------------------------------------------------------------------------------
+# Makes a backward pass that another will follow a part of its step, as for a gradient penalty with its own call.
+#
+# The program computes `torch.autograd.grad` by all leaves, and torch adds copies of the results to ``.grad``.
+
+
+def run_inner_pass(step: FollowedStep, loss: Tensor) -> bool:
+    """Do what ``loss.backward(retain_graph=True)`` does; return False if the step should end with that instead."""
+    if not (step.store.policy.adapts and is_only_function_mode(step)) or "second_passes" in step.store.disabled:
+        return False
+    with without_function_modes():
+        if not (step.has_result(loss) and loss.requires_grad and loss.numel() == 1 and (leaves := _list_leaves(step))):
+            return False
+        if not step.store.second_passes.goes_on(site := find_site()) or ParameterHooks(leaves).find_kinds():
+            return False
+    step.retaining_site = site
+    gradients: Sequence[Tensor | None] = torch.autograd.grad(loss, leaves, retain_graph=True, allow_unused=True)
+    reached = [(x, gradient) for x, gradient in zip(leaves, gradients, strict=True) if gradient is not None]
+    with without_function_modes():
+        run_accumulating_pass(tuple(x for x, _ in reached), tuple(step.call(copy_results, *(x for _, x in reached))))
+    return True
+
+
+def _list_leaves(step: FollowedStep) -> list[Tensor]:
+    """Return all tensors whose ``.grad`` the pass may change; none if those are unknown, or if regions would do."""
+    if (tape := step.tape) is not None:
+        calls = tape.transcript.calls[: tape.position]
+        slots = tape.transcript.slots[: tape.transcript.calls[tape.position].first_slot]
+        values = dict(enumerate(tape.values))
+    else:
+        assert step.log is not None
+        calls, slots, values = step.log.transcript.calls, step.log.transcript.slots, step.log.given
+    if not any(call.func is torch.autograd.grad for call in calls):
+        return []
+    trained = {n: slot for n, slot in enumerate(slots) if slot.base >= 0 and slot.value.requires_grad}
+    if any(slot.value.is_leaf == (slot.role is SlotRole.RESULT) for slot in trained.values()):
+        return []  # an input has a history, or the step has made a leaf
+    if any(call.func is Tensor.requires_grad_ for call in calls):
+        return []
+    return [values[number] for number, slot in trained.items() if slot.role is not SlotRole.RESULT]

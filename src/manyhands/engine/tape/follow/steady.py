@@ -12,12 +12,11 @@ from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.modes import are_subclasses_enabled
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import WalkerRow
-from manyhands.engine.tape.follow.states import Scope
-from manyhands.engine.tape.follow.step import FollowedStep
+from manyhands.engine.tape.follow.step import FollowedStep, Scope
 from manyhands.engine.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engine.tape.match.arguments import CALL_ARGUMENTS
 from manyhands.engine.tape.policy import decisions
-from manyhands.engine.tape.policy.starts import StepStartRecord
+from manyhands.engine.tape.policy.decisions import StepStartRecord
 from manyhands.engine.tape.replay.steps import ProgramReplay
 
 #: Up to `MAX_OPENERS` programs with the same first function get a table, each after `MIN_USES`.

@@ -9,6 +9,7 @@ Three modules of functions work on a step:
 
 from __future__ import annotations
 
+import enum
 import functools
 import threading
 import weakref
@@ -21,8 +22,8 @@ from torch import Tensor
 
 from manyhands._internal.call_watch import list_modes_above, push_below_watchers
 from manyhands._internal.patching import replaying_threads
-from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.recording_mode import RecordingMode
+from manyhands._internal.tensor_trees import is_parameter_type
 from manyhands._internal.torch_compat.modes import (
     function_mode_count,
     list_dispatch_modes,
@@ -30,7 +31,7 @@ from manyhands._internal.torch_compat.modes import (
     remove_function_mode,
 )
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
-from manyhands._internal.torch_compat.storages import has_storage, storage_id
+from manyhands._internal.torch_compat.tensors import has_storage, storage_id
 from manyhands.engine.operators.bindings import kernels
 from manyhands.engine.tape.compile.executable import ShapeDependsOnValues
 from manyhands.engine.tape.defer import surroundings
@@ -38,7 +39,6 @@ from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engine.tape.defer.costs import LOG_S
 from manyhands.engine.tape.defer.placeholders import Computation
 from manyhands.engine.tape.follow import boundaries, interception
-from manyhands.engine.tape.follow.states import CLOSED, LOGGING, OPENING, REPLAYING, SOURCES, RegionState, Scope
 from manyhands.engine.tape.ir.calls import CallEffect
 from manyhands.engine.tape.ir.functions import PureFunction
 from manyhands.engine.tape.ir.reasons import Cause, ConcurrentDraw, Reason
@@ -48,10 +48,39 @@ from manyhands.engine.tape.match.subclasses import CastResults
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.match.thresholds import THRESHOLD_LOOP
 from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL
-from manyhands.engine.tape.policy.decisions import NEVER, TOO_DIVIDED
-from manyhands.engine.tape.policy.starts import StepStartRecord
+from manyhands.engine.tape.policy.decisions import NEVER, TOO_DIVIDED, StepStartRecord
 from manyhands.engine.tape.policy.store import ProgramStore
 from manyhands.engine.tape.replay.steps import ProgramReplay
+
+
+class Scope(enum.Enum):
+    """What is followed."""
+
+    STEP = enum.auto()  # from a model's call to backward
+    CALL = enum.auto()  # one call of a module, such as an evaluation
+    CHECKPOINT = enum.auto()  # a checkpointed function, which is one region or none
+
+
+class RegionState(enum.Enum):
+    """What happens to a step's calls. Once the step has a ``reason``, it stays `CLOSED`."""
+
+    CLOSED = enum.auto()  # torch computes them, and one of them may open a region
+    OPENING = enum.auto()  # the policy decides about the first
+    LOGGING = enum.auto()  # torch computes them, and a log notes them
+    RECORDING = enum.auto()  # the log has become a tape, whose program is being made
+    REPLAYING = enum.auto()  # a tape matches and defers them
+
+
+CLOSED, OPENING, LOGGING, RECORDING_TAPE, REPLAYING = RegionState
+#: The states from which each can be entered. After a deviation, another tape takes over or the calls are logged anew.
+SOURCES = {
+    CLOSED: tuple(RegionState),
+    OPENING: (CLOSED,),
+    LOGGING: (OPENING, CLOSED),
+    RECORDING_TAPE: (LOGGING,),
+    REPLAYING: (OPENING, LOGGING, RECORDING_TAPE, REPLAYING),
+}
+
 
 #: After this many steps in a row that began with frozen layers and got no program, such layers run on their own.
 MAX_FROZEN_FAILURES = 8
@@ -192,7 +221,7 @@ class FollowedStep(interception.StepMode):
         )
 
     def takes_packed(self, data: Tensor) -> bool:
-        """Return whether `packed_sequences` may take a call on this tensor."""
+        """Return whether the rewrites of packed sequences may take a call on this tensor."""
         is_allowed = self.may_learn_cuts and "packed_sequences" not in self.store.disabled
         return is_allowed and not read_autocast() and self.has_result(data)
 

@@ -10,16 +10,15 @@ from typing import Any
 from torch import Tensor, nn
 
 from manyhands._internal.patching import get_wrapped_call
+from manyhands._internal.torch_compat.contexts import is_profiling
 from manyhands._internal.torch_compat.modes import are_subclasses_enabled, is_only_function_mode, without_function_modes
 from manyhands._internal.torch_compat.modules import has_call_hooks
-from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.follow.follower import Follower
-from manyhands.engine.tape.follow.states import CLOSED, REPLAYING
 from manyhands.engine.tape.follow.steady import STEP, STORE
-from manyhands.engine.tape.follow.step import FollowedStep
+from manyhands.engine.tape.follow.step import CLOSED, REPLAYING, FollowedStep
 from manyhands.engine.tape.follow.stock_guards import find_leading_flatten, plan_unchanged
 from manyhands.engine.tape.ir.reasons import match_step_errors
 from manyhands.engine.tape.match.tape import Tape

@@ -39,7 +39,7 @@ _SELF_TEST = """
 import sys
 end = next((n for n, folder in enumerate(sys.path) if folder.endswith("-packages")), len(sys.path))
 sys.path[end:end] = sys.argv[1:]
-from manyhands.engine.autostart.self_test import main
+from manyhands.engine.autostart.selftest import main
 main()
 """
 
@@ -107,7 +107,7 @@ def _take_turn() -> Iterator[None]:
 
 
 def run_self_test() -> str:
-    """Run `manyhands.engine.autostart.self_test`; return what went wrong, or an empty string."""
+    """Run `manyhands.engine.autostart.selftest`; return what went wrong, or an empty string."""
     if not sys.executable or getattr(sys, "frozen", False):
         return "this program cannot start a Python"
     left_out = "PYTHONPATH", "PYTHONWARNINGS", "PYTHONINSPECT", recording_mode.VARIABLE

@@ -27,15 +27,17 @@ from manyhands.engine.tape.ir.instructions import (
     View,
     get_buffers,
 )
-from manyhands.engine.tape.ir.shapes import (
+from manyhands.engine.tape.ir.sizes import (
+    Real,
+    Size,
     can_broadcast,
     count_threads,
+    get_hint,
     is_at_most,
     is_multiple,
     is_same_shape,
     is_symbolic,
 )
-from manyhands.engine.tape.ir.sizes import Real, Size, get_hint
 
 #: Limits of the kernels: the dims that remain after merging, and a map's distinct operands and results.
 MAX_DIMS = 6

@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from manyhands.engine.tape.ir.attention import AttentionCall
-from manyhands.engine.tape.ir.instructions import Instruction, Kernel, ProgramBuffer, TorchCall, View
+from manyhands.engine.tape.ir.instructions import AttentionCall, Instruction, Kernel, ProgramBuffer, TorchCall, View
 from manyhands.engine.tape.ir.maps import DENSE, Access, Copy, Map
-from manyhands.engine.tape.ir.shapes import is_symbolic
-from manyhands.engine.tape.ir.sizes import get_hint
+from manyhands.engine.tape.ir.sizes import get_hint, is_symbolic
 
 
 def format_code(code: Iterable[Instruction]) -> str:

@@ -14,9 +14,15 @@ from typing import Any
 
 import torch
 
-from manyhands.engine.tape.ir.attention import AttentionCall
 from manyhands.engine.tape.ir.deferrable import get_name
-from manyhands.engine.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, UnsupportedOperator, View
+from manyhands.engine.tape.ir.instructions import (
+    AttentionCall,
+    Instruction,
+    ProgramBuffer,
+    TorchCall,
+    UnsupportedOperator,
+    View,
+)
 from manyhands.engine.tape.ir.sizes import get_hint
 from manyhands.engine.tape.lower.builder import Builder, require
 from manyhands.engine.tape.lower.dataflow import Dataflow, compact, get_result, translate_view

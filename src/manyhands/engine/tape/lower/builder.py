@@ -13,8 +13,7 @@ import torch
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engine.tape.ir import maps
 from manyhands.engine.tape.ir.instructions import Instruction, Kernel, Operand, UnsupportedOperator, View, get_buffers
-from manyhands.engine.tape.ir.shapes import count_threads
-from manyhands.engine.tape.ir.sizes import get_hint, maximum
+from manyhands.engine.tape.ir.sizes import count_threads, get_hint, maximum
 from manyhands.engine.tape.lower.dataflow import Dataflow
 from manyhands.engine.tape.lower.exactness import Exactness
 

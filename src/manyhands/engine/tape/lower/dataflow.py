@@ -13,8 +13,7 @@ from typing import Any
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engine.tape.ir.deferrable import get_name
 from manyhands.engine.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View
-from manyhands.engine.tape.ir.shapes import is_multiple
-from manyhands.engine.tape.ir.sizes import get_hint
+from manyhands.engine.tape.ir.sizes import get_hint, is_multiple
 
 
 class Dataflow:

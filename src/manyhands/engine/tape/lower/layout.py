@@ -17,8 +17,7 @@ import torch
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engine.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View
 from manyhands.engine.tape.ir.maps import Sizes
-from manyhands.engine.tape.ir.shapes import is_at_most, is_multiple
-from manyhands.engine.tape.ir.sizes import get_hint
+from manyhands.engine.tape.ir.sizes import get_hint, is_at_most, is_multiple
 
 #: The layout does not spread through operators that gain nothing by it.
 BARRIERS = frozenset({"bmm", "baddbmm", "softmax", "safe_softmax", "log_softmax"})

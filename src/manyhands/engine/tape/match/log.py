@@ -23,8 +23,8 @@ from manyhands._internal.draws import (
     repeat_draws,
 )
 from manyhands._internal.host.process_memory import HeapWatch, list_file_mappings
-from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.signal_errors import unless_signaled
+from manyhands._internal.tensor_trees import is_parameter_type
 from manyhands._internal.torch_compat.modes import (
     EagerDispatchMode,
     push_dispatch_mode,
@@ -32,8 +32,7 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
 )
 from manyhands._internal.torch_compat.operators import FOREACH_PREFIX, call_composite, is_composite, operator_name
-from manyhands._internal.torch_compat.storages import storage_id, swap_storages
-from manyhands._internal.torch_compat.tensors import view_base
+from manyhands._internal.torch_compat.tensors import storage_id, swap_storages, view_base
 from manyhands.engine.operators import half_precision
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.defer.bounds import DroppedInputs, LargeInput, StepBounds, UnfollowableStep
@@ -67,7 +66,7 @@ from manyhands.engine.tape.ir.instructions import flatten
 from manyhands.engine.tape.ir.memory import compute_checksum
 from manyhands.engine.tape.ir.reasons import Cause, ConcurrentDraw, Reason, UnrecordableStep
 from manyhands.engine.tape.ir.switches import read_autocast, read_switches
-from manyhands.engine.tape.match.numbers import list_number_places
+from manyhands.engine.tape.match.arguments import list_number_places
 from manyhands.engine.tape.match.thresholds import ThresholdWatch
 from manyhands.engine.tape.trace.graph import iter_nodes
 from manyhands.engine.tape.trace.recorder import find_changed_arguments

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.plain_types import is_plain_type
+from manyhands._internal.tensor_trees import is_plain_type
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.placeholders import cast_alias, is_deferred_tensor
 from manyhands._internal.torch_compat.tensors import DISABLED_TORCH_FUNCTION, swap_tensors

@@ -55,9 +55,8 @@ from manyhands.engine.tape.match.arguments import (
     plan_function,
     plan_settings,
 )
-from manyhands.engine.tape.match.binding import StepShapes
 from manyhands.engine.tape.match.log import CallLog
-from manyhands.engine.tape.match.variation import Symbols
+from manyhands.engine.tape.match.symbols import StepShapes, Symbols
 
 #: The result of a call that is not the tape's next.
 MISS = object()

@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from manyhands._internal.plain_types import is_parameter_type
+from manyhands._internal.tensor_trees import is_parameter_type
 from manyhands.engine.tape.defer.costs import StepCost
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
 from manyhands.engine.tape.ir.instructions import flatten

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.comparison import StepResults
-from manyhands._internal.plain_types import is_parameter_type
+from manyhands._internal.tensor_trees import is_parameter_type
 from manyhands._internal.torch_compat.autograd import run_engine
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engine.tape.ir.calls import SlotRole, TensorMetadata, Transcript, copy_values_

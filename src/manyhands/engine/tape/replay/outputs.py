@@ -23,7 +23,7 @@ from manyhands.engine.tape.ir.calls import CallEffect, SlotRole, copy_values_, i
 from manyhands.engine.tape.ir.instructions import View
 from manyhands.engine.tape.ir.memory import count_spanned_elements
 from manyhands.engine.tape.ir.reasons import Cause, UnrecordableStep
-from manyhands.engine.tape.ir.view_rows import is_small_block, plan_fill
+from manyhands.engine.tape.ir.tables import is_small_block, plan_fill
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.replay.recording import Recording
 from manyhands.engine.tape.replay.retained import RetainedGraph

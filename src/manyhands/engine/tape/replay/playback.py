@@ -1,22 +1,24 @@
-"""Plays logged calls again under the recorder, and lowers the operators that it has seen."""
+"""Plays logged calls again under the recorder, and lowers them to code that holds none of the step's tensors."""
 
 from __future__ import annotations
 
+import copy
 import itertools
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Self
 
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.comparison import StepResults
 from manyhands._internal.draws import repeat_draws
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engine.operators.bindings.kernels import count_threads
-from manyhands.engine.tape.compile.passes import remove_dead, run_pass
+from manyhands.engine.tape.compile.passes import optimize, remove_dead, run_pass
 from manyhands.engine.tape.defer.bounds import NeedsCut
 from manyhands.engine.tape.ir import deferrable, verifier
-from manyhands.engine.tape.ir.attention import AttentionCall
 from manyhands.engine.tape.ir.calls import (
     END_OF_STEP,
     CallEffect,
@@ -29,22 +31,29 @@ from manyhands.engine.tape.ir.calls import (
     replace_integers,
 )
 from manyhands.engine.tape.ir.functions import PureFunction
-from manyhands.engine.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View, get_buffers
+from manyhands.engine.tape.ir.instructions import (
+    AttentionCall,
+    Instruction,
+    ProgramBuffer,
+    TorchCall,
+    View,
+    get_buffers,
+)
 from manyhands.engine.tape.ir.memory import make_separate_alias
 from manyhands.engine.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engine.tape.ir.sizes import get_hint
 from manyhands.engine.tape.lower import rules
-from manyhands.engine.tape.lower.accumulation import accumulate_in_place
 from manyhands.engine.tape.lower.attention_fusion import fuse_attention
 from manyhands.engine.tape.lower.builder import Builder
+from manyhands.engine.tape.lower.dead_rows.flags import wait_for_flags
 from manyhands.engine.tape.lower.dead_rows.needs import mark_live_rows
-from manyhands.engine.tape.lower.dead_rows.schedule import wait_for_flags
 from manyhands.engine.tape.lower.exactness import find_exactness
 from manyhands.engine.tape.lower.layout import arrange_feature_maps
-from manyhands.engine.tape.lower.reuse import reuse_products
+from manyhands.engine.tape.lower.reuse import accumulate_in_place, reuse_products
 from manyhands.engine.tape.lower.widening import widen_operators
+from manyhands.engine.tape.match.symbols import Symbols
 from manyhands.engine.tape.match.tape import Tape
-from manyhands.engine.tape.match.variation import Symbols
+from manyhands.engine.tape.replay.check import find_discontinuous
 from manyhands.engine.tape.replay.history import Edge
 from manyhands.engine.tape.trace.functions import trace_function
 from manyhands.engine.tape.trace.graph import SavedValues
@@ -232,3 +241,73 @@ def _require_same(derived: object, logged: object) -> None:
 
 def _measure_results_B(code: Sequence[Instruction]) -> int:
     return sum(get_hint(buffer.size_B) for x in code for buffer in x.writes)
+
+
+@dataclass
+class CodeUsage:
+    """What the tapes that are bound to the same code know of each other."""
+
+    bindings: int = 0
+    #: Whether no check of any has failed.
+    is_trusted: bool = True
+
+
+class RecordedCode:
+    """Optimized instructions. A subclass's ``bind`` returns a copy that has programs on the tensors of one tape."""
+
+    #: What torch has computed while it was recorded; the first check takes it.
+    outcome: StepResults | None
+    #: The views of the results that the program delivers, by slot.
+    outputs: dict[int, View]
+    #: The values and the gradients that change much if rounding flips a ReLU or a maximum.
+    rough_values: set[int]
+    rough_gradients: Collection[Any]
+
+    def __init__(
+        self, playback: Playback, builder: Builder, kept: Collection[ProgramBuffer], movable: Iterable[ProgramBuffer]
+    ) -> None:
+        self.code: Sequence[Instruction] = optimize(builder.code, kept, builder.threads)
+        self.symbols: Symbols | None = playback.symbols
+        self.operator_count = sum(isinstance(x, TorchCall) for x in playback.recorder.code)
+        self.operators_s = playback.recorder.operators_s
+        #: Whether the `outcome` came from other calls than the logged ones, so that the check has to compute those.
+        self.is_rewritten = bool(playback.spectra.calls)
+        self.usage = CodeUsage()
+        self._is_reordered = playback.is_reordered
+        self._views, self._sizes, self._threads, self._kept = playback.views, playback.sizes, builder.threads, kept
+        self._movable = list(dict.fromkeys(movable))
+        for buffer in self._movable:
+            buffer.storage = None
+
+    def _end_playback(
+        self,
+        tape: Tape,
+        playback: Playback,
+        gradients: Mapping[Any, Tensor],
+        *,
+        kept: Iterable[int],
+        outputs: Iterable[int],
+    ) -> dict[Any, View]:
+        """Note what a check needs, with the values of the ``kept`` slots; return the views of the ``gradients``."""
+        recorder = playback.recorder
+        sources = {key: recorder.view_of(x) for key, x in gradients.items()}
+        playback.finish()
+        sources = {key: recorder.simplify(view) for key, view in sources.items()}
+        self.outcome = StepResults(
+            {n: recorder.unwrap(playback.values[n]) for n in kept}
+            | {n: tape.inputs.copies[n].clone() for n in tape.transcript.written},
+            {key: recorder.unwrap(x) for key, x in gradients.items()},
+        )
+        self.outputs = {n: playback.views[n] for n in outputs}
+        jumps = find_discontinuous(recorder.code)
+        self.rough_values = {n for n, view in self.outputs.items() if view.buffer in jumps}
+        self.rough_gradients = {key for key, view in sources.items() if view.buffer in jumps}
+        return sources
+
+    def _copy_for(self, tape: Tape) -> Self:
+        bound, self.outcome = copy.copy(self), None
+        if bound.outcome is None:
+            bound.outcome, bound.is_rewritten = StepResults(tape.logged_values, {}), True
+        self.usage.bindings += 1
+        tape.weights.are_read_late = self._is_reordered
+        return bound

@@ -5,7 +5,7 @@ descends. Machines offer each other their versions and take the newest; one that
 
 names, versions   the kinds of files, and which version is the newest
 contents          checksums, and the folder in which files wait until all have arrived
-tree              the versions on one disk; `entries` lists its files, and `changes` those that need a look
+tree              the versions on one disk; `entries` lists its files, and those that need a look
 command           the supervisor's side; start reading here. It uses `snapshot`, `start` and `results`
 barrier, access   a rank's side; `originals` gives a restarted rank the code that the command began with
 

@@ -1,1 +1,1 @@
-"""What runs on each host of ``--hosts``. The supervisor also uses `addresses` and `folders` for its own machine."""
+"""What runs on each host of ``--hosts``. The supervisor also uses `addresses` for its own machine."""

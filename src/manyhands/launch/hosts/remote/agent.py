@@ -35,12 +35,11 @@ from manyhands.launch.hosts.channel import (
     answer_request,
     run_in_background,
 )
-from manyhands.launch.hosts.outage import MIN_OUTAGE_S
 from manyhands.launch.hosts.remote import addresses, rank_starter
 from manyhands.launch.hosts.remote.hand_over import SessionFolder, accept_pipes
 from manyhands.launch.hosts.remote.peers import PeerFiles
 from manyhands.launch.hosts.remote.working_folder import WorkingFolder
-from manyhands.launch.hosts.session import SESSION_VARIABLE, HostSession
+from manyhands.launch.hosts.session import MIN_OUTAGE_S, SESSION_VARIABLE, HostSession
 from manyhands.launch.supervision import processes
 from manyhands.version import VERSION
 

@@ -7,15 +7,25 @@ host keeps a second copy of what the one before it has written, out of the scrip
 from __future__ import annotations
 
 import contextlib
+import functools
+import hmac
+import socket
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from manyhands.launch.hosts.channel import CHUNK_B, run_in_background
+from manyhands.launch.hosts.channel import (
+    CHUNK_B,
+    HEARTBEAT_INTERVAL_S,
+    MAX_SILENT_INTERVALS,
+    Channel,
+    answer_request,
+    run_in_background,
+)
 from manyhands.launch.hosts.files import names
-from manyhands.launch.hosts.files.barrier import MAX_TRIES, AgentLink
+from manyhands.launch.hosts.files.barrier import MAX_TRIES, SECRET_B, AgentLink
 from manyhands.launch.hosts.files.tree import is_extension
 from manyhands.launch.hosts.files.versions import (
     NO_FILE,
@@ -26,7 +36,6 @@ from manyhands.launch.hosts.files.versions import (
     parse_listing,
     sort_current,
 )
-from manyhands.launch.hosts.remote import peer_server
 from manyhands.launch.hosts.remote.working_folder import WorkingFolder
 from manyhands.launch.supervision import processes
 
@@ -64,7 +73,7 @@ class PeerFiles:
             self._secret = secret
             requests: list[Callable[..., Any]] = [self.pass_barrier, self.exchange, self.offer, self.read_chunk]
             requests += [self.offer_news, self.list_stale, self.fetch_stale, self.add_single]
-            self._ports[address] = peer_server.start_server(address, secret, requests)
+            self._ports[address] = start_server(address, secret, requests)
         return self._ports[address]
 
     def set_peers(self, peers: Mapping[str, tuple[str, int]]) -> None:
@@ -308,3 +317,39 @@ class PeerFiles:
 
 def _is_shared(name: str) -> bool:
     return not (names.is_checkpoint(name) or names.is_status(name))
+
+
+def start_server(address: str, secret: str, requests: Sequence[Callable[..., Any]]) -> int:
+    """Call these functions for whoever knows the ``secret``, until this process ends; return the port."""
+    listener = socket.create_server((address, 0), family=socket.AF_INET6 if ":" in address else socket.AF_INET)
+    functions = {function.__name__: function for function in requests}
+
+    def serve(connection: socket.socket) -> None:
+        with connection, contextlib.suppress(OSError, EOFError, ValueError, LookupError):
+            connection.settimeout(MAX_SILENT_INTERVALS * HEARTBEAT_INTERVAL_S)
+            if not hmac.compare_digest(connection.recv(SECRET_B), secret.encode()):
+                return
+            connection.settimeout(None)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            channel, ended = Channel(connection.fileno(), connection.fileno()), threading.Event()
+
+            def send_heartbeats() -> None:  # they also end the connection to a dead host, once TCP gives up
+                while not ended.wait(HEARTBEAT_INTERVAL_S):
+                    channel.send({"kind": "heartbeat"})
+
+            heartbeats = run_in_background(send_heartbeats)
+            try:
+                while True:
+                    request = channel.receive(None)
+                    channel.send(answer_request(functions[request["kind"]], request))
+            finally:
+                ended.set()
+                heartbeats.exception()
+
+    def accept() -> None:
+        while True:
+            with contextlib.suppress(ConnectionError):
+                run_in_background(functools.partial(serve, listener.accept()[0]))
+
+    run_in_background(accept)
+    return int(listener.getsockname()[1])

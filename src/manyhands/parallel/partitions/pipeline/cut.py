@@ -24,8 +24,7 @@ from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, Problem
 from manyhands.parallel.interfaces import PlanContext, slice_samples
-from manyhands.parallel.partitions.common.inspection import find_batch_norms
-from manyhands.parallel.partitions.common.shapes_only import allow_meta_parameters, has_meta_parameters
+from manyhands.parallel.partitions.common.inspection import allow_meta_parameters, find_batch_norms, has_meta_parameters
 from manyhands.parallel.partitions.common.single_rank import MockCommunicator, use_process_alone
 from manyhands.parallel.partitions.cut import LocalPartition, ReplicaFactory, Workload
 from manyhands.parallel.partitions.pipeline.options import (

@@ -29,6 +29,7 @@ from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError
 from manyhands.parallel.interfaces import slice_samples
+from manyhands.parallel.partitions.common.inspection import get_generator_state, set_generator_state
 from manyhands.parallel.partitions.pipeline.kept_tensors import KeptTensorCheck
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
 from manyhands.parallel.partitions.pipeline.split_backward import DeferredWeightGrads, backward_inputs_first
@@ -39,7 +40,6 @@ from manyhands.parallel.partitions.pipeline.stage_p2p import (
     get_stages_device,
     validate_stage_outputs,
 )
-from manyhands.parallel.partitions.pipeline.state_guard import get_generator_state, set_generator_state
 from manyhands.parallel.partitions.pipeline.tied_weights import TiedWeights
 from manyhands.parallel.replica.backward import backward, backward_from
 from manyhands.parallel.replica.passes import check_loss_is_summed

@@ -28,7 +28,7 @@ from manyhands._internal.tensor_trees import list_output_tensors, list_tensors
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
-from manyhands.parallel.partitions.common.shapes_only import allow_meta_parameters
+from manyhands.parallel.partitions.common.inspection import allow_meta_parameters, record_attribute_changes
 from manyhands.parallel.partitions.pipeline.replica import raise_untrainable_stages
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import PipelineSchedule
 from manyhands.parallel.partitions.pipeline.splitting.data_flow import OperatorWatcher
@@ -36,7 +36,6 @@ from manyhands.parallel.partitions.pipeline.splitting.replay import Handover, ge
 from manyhands.parallel.partitions.pipeline.splitting.stages import PipelineStages
 from manyhands.parallel.partitions.pipeline.splitting.transcript import AbsentTensor
 from manyhands.parallel.partitions.pipeline.stage_p2p import validate_stage_outputs
-from manyhands.parallel.partitions.pipeline.state_guard import record_attribute_changes
 from manyhands.tasks.models.loss_counts import extract_loss
 
 _NUM_PASSES = 2

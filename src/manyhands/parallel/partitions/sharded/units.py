@@ -37,8 +37,7 @@ from manyhands._internal.torch_compat.trees import tree_leaves, tree_map
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import BUCKET_B
-from manyhands.parallel.partitions.common.inspection import find_batch_norms
-from manyhands.parallel.partitions.common.shapes_only import allow_meta_parameters
+from manyhands.parallel.partitions.common.inspection import allow_meta_parameters, find_batch_norms
 
 #: A unit is at most the model's size divided by this, so that little is gathered beside the shards; but it may
 #: always have the size of a bucket, because smaller exchanges take as long.

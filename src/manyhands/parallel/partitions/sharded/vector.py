@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat.storages import storage_use_count
+from manyhands._internal.torch_compat.tensors import storage_use_count
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.parallel.interfaces import Block

@@ -5,20 +5,23 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import torch
 from torch import nn
 
 from manyhands._internal.registry import Reference
 from manyhands.communication.communicator import Communicator
+from manyhands.engine.blocks import NativeBlocks
+from manyhands.engine.tape import find_unhooked_gradient
 from manyhands.errors import Problem, UnknownName
 from manyhands.parallel.interfaces import Block, PlanContext
 from manyhands.parallel.partitions.cut import LocalPartition, Workload
 from manyhands.parallel.partitions.data_parallel import DataParallelCut
 from manyhands.parallel.partitions.tensor import check_scheme_exists, parse_scheme
+from manyhands.parallel.partitions.tensor.layers import ColumnLinear
 from manyhands.parallel.partitions.tensor.planner import TRACE_SAMPLES, TensorPartition, plan_tensor_partition
-from manyhands.parallel.partitions.tensor.replica import NativeShardReplica
+from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.parallel.replica.passes import get_model_arguments
 
 
@@ -92,3 +95,19 @@ class TensorParallelCut(DataParallelCut):
         return plan_tensor_partition(
             model, self.asked.tensor, size, inputs, check_outputs=check_outputs, extra_arguments=tuple(extra)
         )
+
+
+class NativeShardReplica(DataReplica):
+    """Runs native regions from each sharded layer to the next collective.
+
+    Torch computes the replicated layers in between. They are too short to gain, and so they round alike on all ranks.
+    """
+
+    def __init__(self, model: nn.Module, *args: Any, **options: Any) -> None:
+        super().__init__(model, *args, **options | {"engine": "eager"})
+        self._native_blocks = NativeBlocks(model, find_unhooked_gradient)
+        blocks = nn.ModuleList(self._native_blocks.attach_model(model))
+        self._native_blocks.ignored = {id(p) for name, p in model.named_parameters() if name not in self.blocks}
+        for layer in blocks.modules():
+            if isinstance(layer, ColumnLinear):
+                layer.overlaps = False

@@ -20,9 +20,9 @@ from manyhands._internal.call_watch import CallWatcher
 from manyhands._internal.torch_compat.modes import push_function_mode, remove_function_mode
 from manyhands._internal.torch_compat.modules import has_call_hooks
 from manyhands.parallel.partitions.common.inspection import get_path_prefixes
-from manyhands.parallel.partitions.tensor.code_sites import CodeSite, find_model_site
 from manyhands.parallel.partitions.tensor.flow import ELEMENTWISE, MOVES
 from manyhands.parallel.partitions.tensor.search import RuleGroup
+from manyhands.parallel.partitions.tensor.trace import CodeSite, find_model_site
 
 log = logging.getLogger(__name__)
 

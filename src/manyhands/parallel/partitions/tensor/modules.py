@@ -6,15 +6,19 @@ user's keys. A `Block` describes this rank's shard of each tensor.
 
 from __future__ import annotations
 
+import functools
 import itertools
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.probe import probe
+from manyhands._internal.torch_compat.modes import push_function_mode, remove_function_mode
 from manyhands._internal.torch_compat.modules import (
     has_call_hooks,
     own_buffers,
@@ -23,14 +27,14 @@ from manyhands._internal.torch_compat.modules import (
     share_call_hooks,
 )
 from manyhands._internal.torch_compat.operators import UNSAFE_VIEW
+from manyhands.communication.autograd_collectives import compute_shard_lengths, copy_to_ranks
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import split_evenly
 from manyhands.engine.operators.common.class_swap import get_torch_class, has_torch_class
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import Block
 from manyhands.parallel.partitions.common.inspection import get_parameter_names
-from manyhands.parallel.partitions.tensor import attention, layers
-from manyhands.parallel.partitions.tensor.adaptation import adapt_module
+from manyhands.parallel.partitions.tensor import layers
 from manyhands.parallel.partitions.tensor.layers import BATCH_NORMS, CONVOLUTIONS
 from manyhands.parallel.partitions.tensor.random_streams import use_rank_local_rng
 from manyhands.parallel.partitions.tensor.rules import NUM_HEADS_ATTRIBUTES, DetectedRule, TensorRule
@@ -281,7 +285,7 @@ def _partition_channels(module: nn.Module, rule: TensorRule, group: Communicator
 
 def _partition_heads(module: nn.Module, group: Communicator) -> ModuleReplacement:
     if isinstance(module, nn.MultiheadAttention):
-        new = attention.ParallelAttention(module, group)
+        new = layers.ParallelAttention(module, group)
         if module.dropout > 0:
             use_rank_local_rng(new, group.rank)
         return new, new.blocks, f"heads, {new.num_heads} of {module.num_heads}"
@@ -296,3 +300,70 @@ def _partition_heads(module: nn.Module, group: Communicator) -> ModuleReplacemen
 
 def _describe_change(rule: TensorRule, whole: Tensor, part: Tensor) -> str:
     return f"{rule}, {'×'.join(map(str, whole.shape))} → {'×'.join(map(str, part.shape))}"
+
+
+def adapt_module(module: nn.Module, rule: DetectedRule, group: Communicator) -> str:
+    """Apply a detected ``heads`` rule to ``module``, in place, and describe the change."""
+
+    def scale(size: int, units: int) -> int:
+        return size // units * compute_shard_lengths(units, group.size)[group.rank]
+
+    changes = []
+    for name, units in dict(rule.sizes).items():
+        size = getattr(module, name)
+        setattr(module, name, scale(size, units))
+        changes.append(f"{name} {size} → {getattr(module, name)}")
+    if rule.reshapes:
+        mode = _LocalReshapes({(*key, size): scale(size, units) for *key, size, units in rule.reshapes})
+        module.register_forward_pre_hook(mode.enter)
+        module.register_forward_hook(mode.leave, always_call=True)
+        changes.append("reshapes to this worker's heads")
+    for name in rule.summed:
+        wholes: list[Any] = []
+        module.register_forward_pre_hook(functools.partial(_sum_gradient, name, group, wholes))
+        module.register_forward_hook(functools.partial(_restore_parameter, name, wholes), always_call=True)
+        changes.append(f"sums the gradient of {name}")
+    return ", ".join(changes)
+
+
+def _sum_gradient(name: str, group: Communicator, wholes: list[Any], module: nn.Module, args: Any) -> None:
+    table: Any = own_parameters(module)
+    wholes.append(table[name])
+    table[name] = copy_to_ranks(table[name], group)
+
+
+def _restore_parameter(name: str, wholes: list[Any], module: nn.Module, *_: Any) -> None:
+    if wholes:
+        table: Any = own_parameters(module)
+        used, table[name] = table[name], wholes.pop()
+        if used.untyped_storage() is not table[name].untyped_storage():  # the module has assigned to its ``data``
+            table[name].data = used.data
+
+
+class _LocalReshapes(TorchFunctionMode):
+    """Corrects a ``view`` or ``reshape`` that asks for the whole size of a split dim, and so would raise.
+
+    ``sizes`` maps (input dims, output dims, dim, whole size) to this rank's size.
+    """
+
+    def __init__(self, sizes: Mapping[tuple[int, ...], int]) -> None:
+        super().__init__()
+        self._sizes = sizes
+
+    def enter(self, *_: Any) -> None:
+        """Start correcting."""
+        push_function_mode(self)
+
+    def leave(self, *_: Any) -> None:
+        """Stop correcting."""
+        remove_function_mode(self)
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func in (Tensor.view, Tensor.reshape, torch.reshape) and len(args) > 1 and isinstance(args[0], Tensor):
+            x, shape = args[0], args[1] if isinstance(args[1], tuple | list) else args[1:]
+            if all(type(size) is int and size > 0 for size in shape) and math.prod(shape) != x.numel():
+                for dim, size in enumerate(shape):
+                    local = [*shape[:dim], self._sizes.get((x.dim(), len(shape), dim, size), 0), *shape[dim + 1 :]]
+                    if math.prod(local) == x.numel():
+                        return func(x, local)
+        return func(*args, **kwargs or {})

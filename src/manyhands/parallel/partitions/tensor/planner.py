@@ -19,7 +19,7 @@ from torch import nn
 from manyhands._internal.factories import call_factory
 from manyhands._internal.grammar import ParsedCall
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.modules import BatchNormBase
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.common.in_process import InProcessCommunicator

@@ -28,9 +28,8 @@ from torch import nn
 from manyhands._internal.torch_compat.modules import hook_tables
 from manyhands.engine.operators.common.class_swap import get_torch_class
 from manyhands.parallel.partitions.common.inspection import get_parameter_names
-from manyhands.parallel.partitions.tensor.attention import find_attention_problem
 from manyhands.parallel.partitions.tensor.flow import REACHES_OUTPUT, FeatureFlow, FeatureRegion, LayerShape, UnitLayout
-from manyhands.parallel.partitions.tensor.layers import BATCH_NORMS, CONVOLUTIONS
+from manyhands.parallel.partitions.tensor.layers import BATCH_NORMS, CONVOLUTIONS, find_attention_problem
 from manyhands.parallel.partitions.tensor.modules import find_output_dim
 from manyhands.parallel.partitions.tensor.rules import DetectedRule, TensorRule
 from manyhands.parallel.partitions.tensor.trace import LAYER, ForwardTrace, TracedCall, TracedTensor

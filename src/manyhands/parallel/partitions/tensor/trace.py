@@ -12,9 +12,12 @@ from __future__ import annotations
 import contextlib
 import enum
 import functools
+import itertools
+import sys
 import weakref
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from types import CodeType
 from typing import Any, NamedTuple
 
 import torch
@@ -22,6 +25,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
+from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner, get_module_name, get_owner
 from manyhands._internal.tensor_trees import list_output_tensors, list_tensors
 from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_dispatch_modes
 from manyhands._internal.torch_compat.modules import own_buffers, own_parameters
@@ -31,10 +35,9 @@ from manyhands._internal.torch_compat.operators import (
     returns_views,
     written_arguments,
 )
-from manyhands._internal.torch_compat.storages import has_storage
+from manyhands._internal.torch_compat.tensors import has_storage
 from manyhands.engine.operators.common.class_swap import restore
 from manyhands.parallel.partitions.common.inspection import find_batch_norms
-from manyhands.parallel.partitions.tensor.code_sites import CodeSite, find_model_site
 
 #: The name of a call that stands for a whole layer.
 LAYER = "layer"
@@ -344,3 +347,37 @@ class _OperatorTracer(EagerDispatchMode):
                 result.zero_()
         least = TensorOrigin.NOISE if call.is_random else TensorOrigin.CONSTANT
         return self._finish(call, result, max([least, *(x.source for x in inputs)]))
+
+
+class CodeSite(NamedTuple):
+    """An expression. Unlike an offset in the bytecode, this stays the same when Python specializes a call."""
+
+    path: str
+    position: tuple[int | None, ...]  # its first and last line, and its first and last column
+
+    def __str__(self) -> str:
+        return f"{self.path}:{self.position[0]}"
+
+
+def find_model_site(*, skips_library: bool = True, depth: int = 1) -> CodeSite | None:
+    """Return the innermost site in the user's code or in a layer of torch, from ``depth`` frames up.
+
+    Without ``skips_library``, return None for a call that manyhands has made, and not only passed on.
+    """
+    frame = sys._getframe(depth)
+    while frame.f_back is not None:
+        module = get_module_name(frame)
+        if frame.f_code.co_name not in ("__torch_function__", "handle_torch_function"):
+            if module.startswith(("torch.nn.modules.", "manyhands.tasks.models.")):
+                break
+            if (owner := get_owner(frame)) not in FRAMEWORKS:
+                break
+            if owner is CodeOwner.MANYHANDS and not skips_library:
+                return None
+        frame = frame.f_back
+    return CodeSite(frame.f_code.co_filename, _find_position(frame.f_code, frame.f_lasti))
+
+
+@functools.lru_cache(maxsize=4096)
+def _find_position(code: CodeType, offset: int) -> tuple[int | None, ...]:
+    return next(itertools.islice(code.co_positions(), offset // 2, None))

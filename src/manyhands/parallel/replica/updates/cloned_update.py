@@ -17,9 +17,9 @@ from manyhands.parallel.replica.updates.slice_update import (
     ParameterSpan,
     SliceOptimizer,
     flatten_in_memory_order,
+    pack,
     view_as_parameter,
 )
-from manyhands.parallel.replica.updates.state_packing import pack
 
 #: Prefix of the keys of state that the optimizer keeps for a whole group; it is saved with each parameter.
 GROUP_KEY_PREFIX = "group."

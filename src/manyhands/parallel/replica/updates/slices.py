@@ -15,10 +15,13 @@ from torch import Tensor
 from manyhands.parallel.interfaces import Piece, StateSlice
 from manyhands.parallel.replica.sparse_tables import RowUpdate
 from manyhands.parallel.replica.updates.cloned_update import ClonedUpdate, has_modes
-from manyhands.parallel.replica.updates.fused_update import FusedUpdate, find_fused_rule
-from manyhands.parallel.replica.updates.slice_update import ParameterSpan, SliceOptimizer
-from manyhands.parallel.replica.updates.state_packing import UNSTORABLE_SUFFIX
-from manyhands.parallel.replica.updates.vector_update import VectorUpdate, find_rule_for_buffer
+from manyhands.parallel.replica.updates.slice_update import UNSTORABLE_SUFFIX, ParameterSpan, SliceOptimizer
+from manyhands.parallel.replica.updates.vector_update import (
+    FusedUpdate,
+    VectorUpdate,
+    find_fused_rule,
+    find_rule_for_buffer,
+)
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ bytes each. At this point a loss or gradient that is not finite stops all of the
 Clipping and the L2 term come after the mean.
 
 Guarantee: all workers get the same bits of a mean. A resume is exact, because the state contains the residuals and all
-other state of the compressor. Meta tensors, which have no values, go through the same operations, see `size_only`.
+other state of the compressor. Meta tensors, which have no values, go through the same operations, see `payload`.
 
 On gloo, a compressor that `is_separable` gets each bucket during the backward pass. The others begin when that is over,
 since thresholds and top-k have to see the whole gradient.
@@ -34,11 +34,10 @@ from manyhands.communication import get_transport
 from manyhands.communication.background import BackgroundRunner
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common import payload as parcel
-from manyhands.communication.compression.common.layout import Shape, VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.size_only import count_codec_passes, dry_run_exchange
-from manyhands.communication.compression.common.state import CompressorState
-from manyhands.communication.compression.common.table_rows import average_sparse_rows
+from manyhands.communication.compression.common.payload import count_codec_passes, dry_run_exchange
+from manyhands.communication.compression.common.sparse_entries import average_sparse_rows
+from manyhands.communication.compression.common.state import CompressorState, Shape, VectorLayout
 from manyhands.communication.compression.compressor import Compressor, parse_compressor
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.gradients.compressed import CompressedBuckets

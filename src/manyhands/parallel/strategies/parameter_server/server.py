@@ -18,9 +18,9 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import FAILED_RANK_COUNTER, Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.one_shot import OneShot
 from manyhands.communication.compression.common.payload import unpack_payload
+from manyhands.communication.compression.common.state import VectorLayout
 from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import CommunicationError, DamagedPayload, NonFiniteLoss, PeerLost

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.communication.compression.common.layout import Shape
+from manyhands.communication.compression.common.state import Shape
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.parallel.interfaces import Traffic

@@ -19,8 +19,7 @@ from torch import Tensor
 
 from manyhands._internal.registry import Reference
 from manyhands.parallel.strategies.robust.aggregation import BoundedFaultAggregation
-from manyhands.parallel.strategies.robust.median import Median
-from manyhands.parallel.strategies.robust.ordering import sort_coordinates
+from manyhands.parallel.strategies.robust.median import Median, sort_coordinates
 
 
 def trimmed_mean(rows: Tensor, f: int) -> Tensor:

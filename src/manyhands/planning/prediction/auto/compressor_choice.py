@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from torch import nn
 
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import Shape, VectorLayout
+from manyhands.communication.compression.common.state import Shape, VectorLayout
 from manyhands.communication.compression.compressor import Compressor, parse_compressor
 from manyhands.communication.counting import UNMEASURED_PURPOSES
 from manyhands.communication.hosts import gather_hosts

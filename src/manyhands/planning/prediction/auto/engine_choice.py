@@ -17,7 +17,7 @@ from manyhands._internal.probe import preserve_generators, probe
 from manyhands._internal.torch_compat.modules import has_call_hooks
 from manyhands.engine import engines
 from manyhands.engine.blocks import has_compiled_module
-from manyhands.engine.chain.speedup import estimate_chain_gain
+from manyhands.engine.chain.lowering import estimate_chain_gain
 from manyhands.engine.chain.torch_functions import UnsupportedModel
 from manyhands.engine.native import NativeEngine, lower_step
 from manyhands.engine.operators.bindings import library
@@ -25,7 +25,7 @@ from manyhands.engine.operators.common.user_code import find_user_method
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.tasks.data import Splits
 from manyhands.tasks.models import losses
-from manyhands.tasks.models.loss_terms import UserLoss
+from manyhands.tasks.models.losses import UserLoss
 from manyhands.training.plan import Plan, ResolvedPlan
 from manyhands.training.plan.engines import EAGER
 from manyhands.training.task import Task, format_spec

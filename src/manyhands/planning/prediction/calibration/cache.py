@@ -20,7 +20,7 @@ from typing import Any
 from manyhands._internal.cache import get_cache_root, hash_key
 from manyhands._internal.files import check_regular
 from manyhands._internal.host import cpus
-from manyhands._internal.host.processor import get_processor_name
+from manyhands._internal.host.cpus import get_processor_name
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch import environment
 from manyhands.planning.cluster import Cluster, read, write

@@ -24,7 +24,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from manyhands._internal.host.processor import get_processor_name
+from manyhands._internal.host.cpus import get_processor_name
 from manyhands._internal.timing import time_repeatedly
 from manyhands.communication.transports import list_measurable_transports
 from manyhands.errors import CommunicationError

@@ -34,8 +34,7 @@ from manyhands.planning.cluster.measured import Measurements, OperationCurve, Op
 from manyhands.planning.prediction.calibration import cache, collectives, patterns, retries
 from manyhands.planning.prediction.calibration.host import HostMeasurements, measure_host
 from manyhands.planning.prediction.calibration.knots import MAX_SIZE_B, MIN_SIZE_B
-from manyhands.planning.prediction.calibration.probe import CacheLineProbe, has_state_changed
-from manyhands.planning.prediction.calibration.retries import BlockAttempt
+from manyhands.planning.prediction.calibration.retries import BlockAttempt, CacheLineProbe, has_state_changed
 from manyhands.planning.prediction.profiles.measure import run_measurement
 from manyhands.training.summary import get_versions
 

@@ -14,9 +14,9 @@ import math
 from collections.abc import Mapping, Sequence
 
 from manyhands.planning.cluster import Cluster
-from manyhands.planning.prediction.host_advice import HostAdvice
 from manyhands.planning.prediction.hosts.measurement import format_hosts
 from manyhands.planning.prediction.search.ranking import Ranked, get_sort_key
+from manyhands.planning.prediction.step_time.step import HostAdvice
 from manyhands.training.plan.shares import parse_proportions
 
 #: A smaller gain is not worth a second machine.

@@ -17,8 +17,8 @@ from manyhands.errors import BadInput
 from manyhands.planning.cluster import Cluster
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.profiles.profile import StepProfile
+from manyhands.planning.prediction.search.costs import MemoryFilter
 from manyhands.planning.prediction.search.findings import SearchState
-from manyhands.planning.prediction.search.memory_filter import MemoryFilter
 from manyhands.planning.prediction.search.ranker import MEMORY_MARGIN
 from manyhands.planning.prediction.step_time import Prediction, predict_step
 from manyhands.planning.prediction.step_time.step_cost import lengthen_run

@@ -1,6 +1,5 @@
 """Predicts plans for a model whose parameters are on the meta device, so that it may be far larger than this machine.
 
-repeats     a copy with three of each run of equal layers, which is all that is traced
 layers      each layer's operators, collectives and allocations for a micro-batch, under tensor parallelism
 layout      the layers as a plan's stages: what each rank holds, sends and allocates
 step        their times by the device's specification, as a `StepProfile`

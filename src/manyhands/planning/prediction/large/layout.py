@@ -24,7 +24,7 @@ from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import Block
 from manyhands.parallel.partitions.cut import LocalPartition, RankOutline
 from manyhands.parallel.partitions.pipeline.options import parse_pipeline_options
-from manyhands.parallel.partitions.pipeline.splitting.balance import balance_stages
+from manyhands.parallel.partitions.pipeline.splitting.stages import balance_stages
 from manyhands.parallel.partitions.tensor import parse_scheme
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.planning.prediction.large.layers import LayerPass, LayerTrace, LayerTracer

@@ -22,7 +22,7 @@ from manyhands.planning.prediction.search.costs import ModeledPlanCosts
 from manyhands.planning.prediction.search.ranker import MEMORY_MARGIN
 from manyhands.planning.prediction.step_time import Prediction, Source, predict_step
 from manyhands.planning.prediction.step_time.step_cost import lengthen_run
-from manyhands.planning.simulation.scaling.sweep import list_doublings
+from manyhands.planning.simulation.scaling import list_doublings
 from manyhands.training.outline import count_optimizer_slots
 from manyhands.training.plan import Plan, ResolvedPlan
 

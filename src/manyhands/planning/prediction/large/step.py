@@ -21,7 +21,7 @@ from manyhands.planning.prediction.analytic.operations import make_update_operat
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.large.layers import LayerPass
 from manyhands.planning.prediction.large.layout import PlanLayout, list_axis_ranks
-from manyhands.planning.prediction.operator_tables.optimizer_step import count_state_tensors
+from manyhands.planning.prediction.operator_tables.step_estimate import count_state_tensors
 from manyhands.planning.prediction.profiles.profile import StepProfile
 from manyhands.tasks.optim import optimizers
 from manyhands.training.outline import build_outline

@@ -60,7 +60,7 @@ from manyhands.planning.prediction.memory.process import (
     get_process_memory,
 )
 from manyhands.planning.prediction.memory.timeline import MemoryPeak, WorkerAllocations, replay_run
-from manyhands.planning.prediction.profiles.fingerprints import fingerprint_data, fingerprint_model
+from manyhands.planning.prediction.profiles.cache import fingerprint_data, fingerprint_model
 from manyhands.tasks.data import Splits
 from manyhands.tasks.data.dataset import Arrays
 from manyhands.tasks.models import losses

@@ -14,7 +14,7 @@ from manyhands.tasks.data import Dataset
 from manyhands.tasks.data.sequences import TokenSequences, has_token_targets
 from manyhands.tasks.models.labeled_logits import LabeledLogits
 from manyhands.tasks.models.losses import CrossEntropy
-from manyhands.tasks.models.pretrained.recomputation import recompute_layers
+from manyhands.tasks.models.pretrained import recompute_layers
 
 
 def take_largest(data: Dataset, count: int) -> tuple[Any, Any]:

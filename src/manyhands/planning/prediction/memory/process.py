@@ -26,7 +26,7 @@ from torch.nn import functional as F
 
 from manyhands._internal.cache import Cache
 from manyhands._internal.host import process_memory
-from manyhands._internal.host.processor import get_processor_name
+from manyhands._internal.host.cpus import get_processor_name
 from manyhands._internal.torch_compat.operators import CPU_FLASH_ATTENTION, MATH_ATTENTION
 from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh

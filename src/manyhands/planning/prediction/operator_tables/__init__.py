@@ -7,7 +7,7 @@ time of any traced step. For each operator, it uses the first of these that is a
     interpolation   the operator was measured on other shapes: its roofline, corrected by its nearest neighbors
     fallback        the operator was not measured: a roofline of all that were, or else the device's data sheet
 
-The host's overhead of running operators is added (`overhead`), and the sum is multiplied by how much slower this
+The host's overhead of running operators is added (`step_estimate`), and the sum is multiplied by how much slower this
 machine is now than when the table was filled (`host_slowdown`). Tables are not converted between numbers of threads or
 co-runners: an operator takes a different time beside three busy cores.
 """

@@ -2,7 +2,7 @@
 
 Everything is as in training: the replica, gradients in one vector, changing weights, the tuned allocator, and separate
 processes (as many side by side as there are co-runners, each with its own networks). Instrumented steps alternate with
-plain ones, which give the host's overhead (`overhead`) and the time of updates.
+plain ones, which give the host's overhead (`step_estimate`) and the time of updates.
 
 The machine's speed changes during the measurement, so all networks are run in several rounds. In each time slot, a few
 steps of a reference workload show the current speed (`host_slowdown`), and all times are scaled to the median speed.
@@ -28,7 +28,7 @@ from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.planning.cluster.measured import OperatorTime
 from manyhands.planning.prediction.analytic.operations import TracedOperator
-from manyhands.planning.prediction.operator_tables import host_slowdown, optimizer_step, overhead
+from manyhands.planning.prediction.operator_tables import host_slowdown, step_estimate
 from manyhands.planning.prediction.operator_tables.nearest import (
     OperatorKey,
     anonymize,
@@ -68,8 +68,8 @@ class NetworkMeasurement:
 
     cell: BenchmarkWorkload
     rows: tuple[OperatorTime, ...]
-    #: Measurements of uninstrumented steps, see `overhead`.
-    step: overhead.StepSample
+    #: Measurements of uninstrumented steps, see `step_estimate`.
+    step: step_estimate.StepSample
     #: Median seconds in each round: gradients, update.
     rounds: tuple[tuple[float, float], ...]
     #: For a reference workload, the median step of its burst in each round.
@@ -154,7 +154,7 @@ def build_table(observed: Sequence[NetworkMeasurement]) -> tuple[OperatorTime, .
         for cell, times in bursts.items()
         if times
     ]
-    return (*rows, *overhead.fit_overhead([x.step for x in observed], **counted), *gauges)
+    return (*rows, *step_estimate.fit_overhead([x.step for x in observed], **counted), *gauges)
 
 
 def _compute_half_range(values: Sequence[float]) -> float:
@@ -198,7 +198,7 @@ class _InstrumentedTraining(host_slowdown.WorkloadTrainer):
         self._gauges = cell in host_slowdown.REFERENCE_WORKLOADS
         self._course = record_operator_sequence(self.compute, self.model, self.gradients, self.loss)
         self._operators = [anonymize(x) for x in self._course.operations]
-        self._update_operator = optimizer_step.make_optimizer_operator(
+        self._update_operator = step_estimate.make_optimizer_operator(
             self.optimizer, [p.numel() for p in self.model.parameters()]
         )
         for _ in range(WARMUP_STEPS):

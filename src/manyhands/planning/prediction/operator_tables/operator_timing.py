@@ -19,8 +19,12 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat.modes import TorchDispatchMode
-from manyhands.planning.prediction.analytic.operations import OperatorRecorder, TracedOperator, track_modules
-from manyhands.planning.prediction.analytic.operator_work import get_storage_key
+from manyhands.planning.prediction.analytic.operations import (
+    OperatorRecorder,
+    TracedOperator,
+    get_storage_key,
+    track_modules,
+)
 
 #: Names for what a step does to the vector of gradients: clear it before forward, and add to it at the end of a
 #: backward.

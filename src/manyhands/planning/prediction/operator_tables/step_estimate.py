@@ -5,19 +5,31 @@ from __future__ import annotations
 import functools
 import math
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
+import numpy as np
 import torch
 
 from manyhands.errors import BadInput
 from manyhands.planning.cluster import Device
 from manyhands.planning.cluster.measured import OperatorTime
-from manyhands.planning.prediction.analytic import data_sheet
+from manyhands.planning.prediction.analytic import data_sheet, operations
 from manyhands.planning.prediction.analytic.operations import StepTrace, TracedOperator
-from manyhands.planning.prediction.operator_tables import optimizer_step, overhead
-from manyhands.planning.prediction.operator_tables.nearest import FALLBACK_ERROR, OperatorTable, anonymize
+from manyhands.planning.prediction.operator_tables.nearest import (
+    FALLBACK_ERROR,
+    OperatorTable,
+    anonymize,
+    fit_nonnegative,
+)
 from manyhands.planning.prediction.operator_tables.operator_timing import make_accumulate_operator, make_clear_operator
+
+OVERHEAD_TERMS = ("step", "operator", "view", "call")
+
+#: For one network at one batch size: T, Σ tᵢ, operators, views, calls.
+StepSample = tuple[float, float, int, int, int]
+#: See `count_state_tensors`; other optimizers are assumed to have two.
+_STATE_TENSORS = {"sgd": 0, "sgd+momentum": 1, "adagrad": 1, "rmsprop": 1}
 
 
 @dataclass(frozen=True)
@@ -73,7 +85,7 @@ def estimate_step(
         products_s += times * operator_s * (x.phase != "update" and x.name in ("mm", "bmm", "addmm", "baddbmm"))
         by_source[source] += times * operator_s
         errors[x.name] += times * operator_s * error  # type: ignore[assignment]
-    seconds["host"] = overhead.estimate_overhead_s(
+    seconds["host"] = estimate_overhead_s(
         operator_table.host,
         operators=sum(x.phase != "update" for x in step),
         views=_count_views(operations),
@@ -115,7 +127,7 @@ def _list_training_operators(operations: StepTrace, optimizer: torch.optim.Optim
         step.append(make_clear_operator(sum(numels), itemsize, dtype))
         step += [make_accumulate_operator(n, itemsize, dtype) for n in numels]
     if optimizer is not None:
-        step.append(optimizer_step.make_optimizer_operator(optimizer, numels, dtype))
+        step.append(make_optimizer_operator(optimizer, numels, dtype))
     return step
 
 
@@ -125,3 +137,71 @@ def _count_views(operations: StepTrace) -> int:
     A trace has one more for each parameter: there, the first gradient is not added to a vector.
     """
     return max(operations.views - len(operations.parameter_B), 0)
+
+
+# -- overhead ----------------------------------------------------------------------------------------------------------
+# Models a training step's framework overhead: the time spent outside operators, in autograd, the dispatcher and
+# Python.
+#
+#     T − Σ tᵢ = a + b·operators + c·views + d·calls of modules
+#
+# T is the median uninstrumented step, tᵢ are the operators' medians in the table. The fit is by least squares over all
+# steps, relative to T, with non-negative coefficients. Its rows in the table have the phase ``host``.
+
+
+def fit_overhead(steps: Sequence[StepSample], *, threads: int, co_runners: int) -> tuple[OperatorTime, ...]:
+    """Fit the framework overhead per step, operator, view and module call, and return one table row for each.
+    ``spread`` is the mean relative error of a whole step.
+    """
+    table = np.array(steps, dtype=float)
+    step_s = table[:, 0]
+    counts = np.column_stack([np.ones(len(table)), table[:, 2:]])
+    coefficients = fit_nonnegative(counts, step_s - table[:, 1], step_s)
+    error = float(np.mean(np.abs(table[:, 1] + counts @ coefficients - step_s) / step_s))
+    return tuple(
+        OperatorTime(
+            name=name, phase="host", operands=(), results=(), options="", dtype="",
+            threads=threads, co_runners=co_runners, seconds=float(c), spread=error,
+        )
+        for name, c in zip(OVERHEAD_TERMS, coefficients, strict=True)
+    )  # fmt: skip
+
+
+def estimate_overhead_s(rows: Mapping[str, OperatorTime], *, operators: int, views: int, calls: int) -> float:
+    """Estimate a step's framework overhead from its numbers of operators, views and module calls; 0 if not measured."""
+    counts = dict(zip(OVERHEAD_TERMS, (1, operators, views, calls), strict=True))
+    return sum(row.seconds * counts[name] for name, row in rows.items())
+
+
+# -- optimizer step ----------------------------------------------------------------------------------------------------
+# Represents an optimizer step as one entry in the table of operator times: its name gives the update rule, and its
+# operands are the parameters.
+#
+# Plain SGD updates all parameters as one vector, so its time depends on the number of elements. Adam and the like
+# update one parameter after the other with a dozen calls each, so theirs depends on the number of parameters as well.
+
+
+def get_update_kind(optimizer: torch.optim.Optimizer) -> str:
+    """Return the name of an optimizer's update rule, such as ``sgd``, ``sgd+momentum`` or ``adam``."""
+    group = optimizer.param_groups[0]
+    name = type(optimizer).__name__.lower()
+    if name == "sgd":
+        name += "+momentum" if group.get("momentum") else ""
+        name += "+decay" if group.get("weight_decay") else ""
+    return name
+
+
+def count_state_tensors(optimizer: torch.optim.Optimizer) -> int:
+    """Return how many parameter-sized state tensors the optimizer keeps."""
+    return _STATE_TENSORS.get(get_update_kind(optimizer).removesuffix("+decay"), 2)
+
+
+def make_optimizer_operator(
+    optimizer: torch.optim.Optimizer, numels: Sequence[int], dtype: str = "float32"
+) -> TracedOperator:
+    """Describe an optimizer step as a single operator; ``numels`` lists each parameter's number of elements."""
+    size_B = sum(numels) * getattr(torch, dtype).itemsize
+    update = operations.make_update_operator({"": size_B}, state=count_state_tensors(optimizer), dtype=dtype)
+    return replace(
+        update, name=f"update:{get_update_kind(optimizer)}", operands=tuple((n,) for n in numels), results=()
+    )

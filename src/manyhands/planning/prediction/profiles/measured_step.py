@@ -37,7 +37,7 @@ from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.parallel.replica.precision import use_matmul_precision
+from manyhands.parallel.replica.passes import use_matmul_precision
 from manyhands.parallel.strategies.synchronous import Synchronous
 from manyhands.planning.cluster.measured import OperationCurve
 from manyhands.planning.prediction.context import PredictionContext

@@ -4,7 +4,7 @@ Inputs are what the stage before computes for a micro-batch, prepared beforehand
 rank sends is copied, as into a slot. So a rank runs its own row of the schedule as fast as it can. Each action is timed
 from the end of the previous one to its own end, including its hand-over and all Python overhead. What follows a batch's
 last action (for PipeDream, its update) is the action `END_ACTION`. From these times,
-`parallelism.pipeline.scheduling.schedule.compute_makespan` computes the time of a step, with its waiting.
+`partitions.pipeline.scheduling.schedule.compute_makespan` computes the time of a step, with its waiting.
 """
 
 from __future__ import annotations

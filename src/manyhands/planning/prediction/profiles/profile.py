@@ -6,7 +6,8 @@ A profile holds no cost of communication, so one profile serves every cluster an
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import numpy as np
@@ -35,7 +36,7 @@ class StepProfile:
     elements: float  # updated by the optimizer in a step
     #: ``(samples, compute_s)`` in ascending order, if the time is known at several shares.
     points: tuple[tuple[float, float], ...] = ()
-    #: ``grid``: interpolated between measured shares, see `prediction.profiles.grid`.
+    #: ``grid``: interpolated between measured shares.
     source: Source | Literal["grid"] = "measured"
     #: Relative error beyond that of the source. If measured: between the first and the second half of the steps.
     spread: float = 0.0
@@ -76,3 +77,35 @@ class StepProfile:
     def sent_here_B(self) -> int:
         """In a pipeline: bytes that rank 0 sends to the next stage for a micro-batch."""
         return next((size_B for boundary, size_B in self.hops if boundary == 0), 0)
+
+
+# -- grid --------------------------------------------------------------------------------------------------------------
+# Derives the profile of a step from profiles at other batch sizes, so that a search measures only a few steps.
+#
+#     compute = passes × a straight line between the known shares
+#
+# Everything else is taken from the profile with the nearest share. Approximation: half as many samples in two passes
+# take as long as two steps of that share, with update and rest once.
+
+
+def interpolate_profiles(known: Sequence[StepProfile], share: int, passes: int) -> StepProfile:
+    """Derive a step profile for ``passes`` micro-batches of ``share`` samples from profiles at other batch sizes."""
+    seconds_at: dict[float, float] = {}
+    profile_at: dict[float, StepProfile] = {}
+    for profile in known:
+        for samples, seconds in profile.points or ((float(profile.samples), profile.compute_s),):
+            seconds_at[samples] = seconds
+            profile_at[samples] = profile
+    shares = sorted(seconds_at)
+    nearest_share = min(shares, key=lambda samples: abs(samples - share))
+    nearest = profile_at[nearest_share]
+    is_interpolated = passes > 1 or abs(nearest_share - share) > 0.5
+    return replace(
+        nearest,
+        compute_s=seconds_at[nearest_share] * passes,
+        samples=nearest_share * passes,
+        points=tuple((samples * passes, seconds_at[samples] * passes) for samples in shares),
+        source="grid" if is_interpolated and nearest.source == "measured" else nearest.source,
+        plain=True,
+        exchanges=(),
+    )

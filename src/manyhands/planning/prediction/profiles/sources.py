@@ -29,7 +29,7 @@ from manyhands.planning.prediction.auto.engine_choice import find_chain_gain
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.large.layout import is_on_meta
 from manyhands.planning.prediction.large.step import calculate_meta_profile
-from manyhands.planning.prediction.operator_tables import optimizer_step
+from manyhands.planning.prediction.operator_tables import step_estimate
 from manyhands.planning.prediction.profiles.measured_step import measure_profile
 from manyhands.planning.prediction.profiles.profile import Source, StepProfile
 from manyhands.planning.simulation.unequal_workers import measure_device_slowdown
@@ -145,7 +145,7 @@ def _calculate_profile(context: PredictionContext, plan: ResolvedPlan, compute: 
         else:
             points.append((float(samples), data_sheet.estimate_step_s(step, cluster.device)))
             update = operations.make_update_operator(
-                step.parameter_B, state=optimizer_step.count_state_tensors(optimizer)
+                step.parameter_B, state=step_estimate.count_state_tensors(optimizer)
             )
             update_s = data_sheet.estimate_operator_s(update, cluster.device)
     if plan.engine == "native" and compute == "operators":

@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from manyhands.parallel.interfaces import StepParts
 from manyhands.planning.prediction.step_time import Prediction
-from manyhands.planning.simulation.scaling.sweep import Sweep, compute_gain
+from manyhands.planning.simulation.scaling import Sweep, compute_gain
 from manyhands.training.plan import Plan, ResolvedPlan
 
 if TYPE_CHECKING:
-    from manyhands.planning.prediction.host_advice import HostAdvice
+    from manyhands.planning.prediction.step_time.step import HostAdvice
 
 #: How many plans are printed.
 MAX_SHOWN_PLANS = 10

@@ -15,13 +15,13 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from manyhands._internal import limits
+from manyhands._internal import number_checks
 from manyhands._internal.number_checks import check_integer, is_int_at_least
 from manyhands.communication.compression.compressor import parse_compressor
 from manyhands.communication.topology import Mesh, parse_mesh
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.planning.cluster import Cluster
-from manyhands.planning.simulation.scaling.sweep import list_doublings
+from manyhands.planning.simulation.scaling import list_doublings
 from manyhands.training.plan import Plan
 from manyhands.training.plan.description import parse_strategy
 
@@ -34,7 +34,7 @@ MODEL_AXIS_SIZES = (2, 4, 8)
 #: Nodes looked at if the cluster's size is unlimited.
 DEFAULT_NODES = 8
 _TOO_MANY_PLANS = (
-    f"this search has more than {limits.MAX_PLANS:,} plans, which is the limit. Name fewer workers, strategies, "
+    f"this search has more than {number_checks.MAX_PLANS:,} plans, which is the limit. Name fewer workers, strategies, "
     "compressors or meshes."
 )
 
@@ -117,7 +117,11 @@ def parse_search_lists(**options: Any) -> dict[str, Any]:
         "compressors": (parse_compressor, "E.g. top_k."),
         "meshes": (_parse_mesh_option, "E.g. data, or tensor=2."),
     }
-    maxima = {"workers": limits.MAX_WORKERS, "threads": limits.MAX_THREADS, "micro_batches": limits.MAX_MICRO_BATCHES}
+    maxima = {
+        "workers": number_checks.MAX_WORKERS,
+        "threads": number_checks.MAX_THREADS,
+        "micro_batches": number_checks.MAX_MICRO_BATCHES,
+    }
     problems: list[Problem] = []
     lists: dict[str, Any] = {}
     combinations = 1
@@ -125,9 +129,9 @@ def parse_search_lists(**options: Any) -> dict[str, Any]:
         if (option := options.get(name)) is None:
             continue
         is_list = isinstance(option, list | tuple | set | range | frozenset)
-        values = list(itertools.islice(option, limits.MAX_PLANS + 1)) if is_list else [option]
+        values = list(itertools.islice(option, number_checks.MAX_PLANS + 1)) if is_list else [option]
         combinations *= max(len(values), 1)
-        if combinations > limits.MAX_PLANS:
+        if combinations > number_checks.MAX_PLANS:
             raise BadInput(_TOO_MANY_PLANS)
         if not values:
             hint = f"Or leave {name} out for the default."
@@ -184,16 +188,16 @@ def list_plans(
         lists = defaults | lists
     lists = {"workers": list_doublings(1, max(min(available, most), 1))} | lists
     space = SearchSpace(**lists, cores=cores if here else None, base=base)
-    plans = list(itertools.islice(space.plans(), min(limit, limits.MAX_PLANS) + 1))
+    plans = list(itertools.islice(space.plans(), min(limit, number_checks.MAX_PLANS) + 1))
     workers = ",".join(map(str, space.workers))
     if not plans:
         raise BadInput(
             f"a search of meshes {'; '.join(space.meshes or ())} with workers {workers}: no mesh fits "
             "any of them. Use workers that are multiples of the meshes' sizes, or leave one of the two out."
         )
-    if len(plans) > min(limit, limits.MAX_PLANS):
-        count = sum(1 for _ in itertools.islice(space.plans(), limits.MAX_PLANS + 1))
-        if count > limits.MAX_PLANS:
+    if len(plans) > min(limit, number_checks.MAX_PLANS):
+        count = sum(1 for _ in itertools.islice(space.plans(), number_checks.MAX_PLANS + 1))
+        if count > number_checks.MAX_PLANS:
             raise BadInput(_TOO_MANY_PLANS)
         raise BadInput(
             f"this search has {count:,} plans for workers {workers}, and limit={limit}. Name fewer "

@@ -18,7 +18,7 @@ from manyhands.errors import BadInput, ManyhandsError
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.search.ranking import Ranked
 from manyhands.planning.simulation import simulator
-from manyhands.planning.simulation.scaling.target import MetricTarget
+from manyhands.planning.simulation.scaling import MetricTarget
 from manyhands.training.evaluation.best import BUILTIN_METRICS, get_metric_value
 from manyhands.training.plan.engines import EAGER
 

@@ -1,8 +1,7 @@
 """Predicts how long a plan's step takes and how much memory it needs, before it is run.
 
 step_cost       the cost of a step, from a profile (`prediction.profiles`) and a cluster
-step            a prediction: that cost, its error bar, and memory
-extrapolation   a prediction from short real runs, which needs no profile
+step            a prediction from that cost or from short real runs, with its error bar and memory
 """
 
 from manyhands.planning.prediction.profiles.profile import SOURCES, Source

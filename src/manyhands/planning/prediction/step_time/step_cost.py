@@ -36,11 +36,10 @@ from manyhands.planning.simulation.costs.buckets import count_exchanged_B, list_
 from manyhands.planning.simulation.costs.exchange import ExchangeCosts
 from manyhands.planning.simulation.faults.stragglers import RecordedDelays
 from manyhands.planning.simulation.replica import describe_flat_buffers
-from manyhands.planning.simulation.result import SimulationOutcome
+from manyhands.planning.simulation.result import SimulationOutcome, VirtualTrace
 from manyhands.planning.simulation.simulator import build_sized_run, summarize_outcome
 from manyhands.planning.simulation.sized import lockstep
 from manyhands.planning.simulation.sized import run as sized_run
-from manyhands.planning.simulation.spans import VirtualTrace
 from manyhands.planning.simulation.unequal_workers import describe_unequal_workers
 from manyhands.tasks.optim import optimizers
 from manyhands.training.plan import ResolvedPlan

@@ -16,9 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands.communication.gradients.exchange import choose_bucket_B
+from manyhands.communication.gradients.exchange import choose_bucket_B, find_tables
 from manyhands.communication.gradients.factors import do_factors_pay
-from manyhands.communication.gradients.rows import find_tables
 from manyhands.engine.tape import MIN_FACTORED_B
 from manyhands.parallel.replica.passes import get_model_arguments
 from manyhands.parallel.strategies.common.compressed import get_compressor

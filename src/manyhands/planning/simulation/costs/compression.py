@@ -29,10 +29,10 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.timing import time_repeatedly, use_torch_threads
-from manyhands.communication.compression.common.layout import Shape, VectorLayout
 from manyhands.communication.compression.common.meter import FIRST_MEASURED
 from manyhands.communication.compression.common.one_shot import OneShot
-from manyhands.communication.compression.common.size_only import draw_sample, uses_all_reduce_only
+from manyhands.communication.compression.common.payload import draw_sample, uses_all_reduce_only
+from manyhands.communication.compression.common.state import Shape, VectorLayout
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.planning.simulation.sized.folded import FoldedCommunicator
 

@@ -23,7 +23,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands._internal.torch_compat.storages import storage_id
+from manyhands._internal.torch_compat.tensors import storage_id
 from manyhands.communication.background import BackgroundRunner
 from manyhands.communication.communicator import (
     DONE,

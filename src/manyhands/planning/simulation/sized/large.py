@@ -22,7 +22,7 @@ from manyhands.planning.simulation.costs.compute import ComputeClock, ComputeCos
 from manyhands.planning.simulation.costs.exchange import ExchangeCosts
 from manyhands.planning.simulation.faults.stragglers import Delays, PooledDelays
 from manyhands.planning.simulation.result import SimulationOutcome
-from manyhands.planning.simulation.sized import edges, lockstep, miniature, over_graph
+from manyhands.planning.simulation.sized import lockstep, miniature, over_graph
 from manyhands.planning.simulation.sized import run as sized_run
 from manyhands.planning.simulation.sized.folded import AsymmetricRanksError, FoldedCommunicator
 from manyhands.planning.simulation.sized.run import SizedRun
@@ -48,7 +48,9 @@ def build_exchange_costs(
     """
     per_site = cluster.devices_per_site or workers
     if isinstance(strategy, GraphStrategy) and per_site < workers:
-        return ExchangeCosts(cluster, workers, crossing=edges.count_cross_site_senders(strategy, workers, per_site))
+        return ExchangeCosts(
+            cluster, workers, crossing=over_graph.count_cross_site_senders(strategy, workers, per_site)
+        )
     prices = ExchangeCosts(cluster, workers, crossing=miniature.count_servers(strategy))
     if prices.between_hosts is not None and cost is not None:
         prices.between_hosts.pause_for(strategy, cost)

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
+from manyhands._internal.number_checks import MAX_WORKERS_ONE_BY_ONE
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import Batch, Strategy
@@ -30,10 +30,9 @@ from manyhands.planning.simulation.costs.exchange import ExchangeCosts
 from manyhands.planning.simulation.faults.stragglers import Delays, RecordedDelays
 from manyhands.planning.simulation.ranks import SizedWorld
 from manyhands.planning.simulation.replica import FlatBufferSpec, SizeOnlyReplica
-from manyhands.planning.simulation.result import SimulationOutcome, VirtualTimes
+from manyhands.planning.simulation.result import SimulationOutcome, VirtualTimes, VirtualTrace
 from manyhands.planning.simulation.sized.folded import AsymmetricRanksError, FoldedCommunicator, Vector
 from manyhands.planning.simulation.sized.tensors import MissingValuesError
-from manyhands.planning.simulation.spans import VirtualTrace
 from manyhands.planning.simulation.unequal_workers import UnequalWorkers, split_batch
 from manyhands.tasks.optim import optimizers
 

@@ -8,11 +8,24 @@ ranks, and `strategy` has the options.
 
 from manyhands.research.literature.ampnet.graph import Graph
 from manyhands.research.literature.ampnet.message import Message, State
-from manyhands.research.literature.ampnet.nodes.concat import Broadcast, Concat, Split
-from manyhands.research.literature.ampnet.nodes.control import Add, Begin, Cond, Drop, Isu, Phi
-from manyhands.research.literature.ampnet.nodes.group import Flatmap, Group, Ungroup
-from manyhands.research.literature.ampnet.nodes.node import GraphNode, Loss, Source
-from manyhands.research.literature.ampnet.nodes.transform import Transform
+from manyhands.research.literature.ampnet.nodes import (
+    Add,
+    Begin,
+    Broadcast,
+    Concat,
+    Cond,
+    Drop,
+    Flatmap,
+    GraphNode,
+    Group,
+    Isu,
+    Loss,
+    Phi,
+    Source,
+    Split,
+    Transform,
+    Ungroup,
+)
 
 __all__ = [
     "Add",

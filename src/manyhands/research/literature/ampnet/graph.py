@@ -26,8 +26,7 @@ from manyhands.errors import BadInput, UnknownName
 from manyhands.parallel.interfaces import slice_samples
 from manyhands.parallel.partitions.common.inspection import find_batch_norms
 from manyhands.research.literature.ampnet.message import Message
-from manyhands.research.literature.ampnet.nodes.node import GraphNode, Loss, NodeStore, Source
-from manyhands.research.literature.ampnet.nodes.transform import Transform
+from manyhands.research.literature.ampnet.nodes import GraphNode, Loss, NodeStore, Source, Transform
 
 
 class Port(NamedTuple):

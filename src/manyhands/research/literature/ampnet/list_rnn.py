@@ -17,11 +17,20 @@ from torch import Tensor, nn
 from manyhands._internal.number_checks import check_integer
 from manyhands.research.literature.ampnet.graph import Graph
 from manyhands.research.literature.ampnet.message import Payload, State
-from manyhands.research.literature.ampnet.nodes.concat import Broadcast, Concat
-from manyhands.research.literature.ampnet.nodes.control import Add, Begin, Cond, Drop, Isu, Phi
-from manyhands.research.literature.ampnet.nodes.group import Ungroup
-from manyhands.research.literature.ampnet.nodes.node import Loss, Source
-from manyhands.research.literature.ampnet.nodes.transform import Transform
+from manyhands.research.literature.ampnet.nodes import (
+    Add,
+    Begin,
+    Broadcast,
+    Concat,
+    Cond,
+    Drop,
+    Isu,
+    Loss,
+    Phi,
+    Source,
+    Transform,
+    Ungroup,
+)
 from manyhands.research.literature.ampnet.strategy import AMPNet
 
 

@@ -20,7 +20,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from manyhands._internal.probe import probe
 from manyhands.errors import BadInput
-from manyhands.parallel.partitions.pipeline.splitting.balance import minimize_max_run_cost
+from manyhands.parallel.partitions.pipeline.splitting.stages import minimize_max_run_cost
 from manyhands.research.literature.ampnet.graph import (
     Edge,
     Graph,
@@ -29,8 +29,7 @@ from manyhands.research.literature.ampnet.graph import (
     get_node_modules,
     to_graph,
 )
-from manyhands.research.literature.ampnet.nodes.node import Loss, Source
-from manyhands.research.literature.ampnet.nodes.transform import Transform
+from manyhands.research.literature.ampnet.nodes import Loss, Source, Transform
 from manyhands.research.literature.ampnet.strategy import AMPNet
 
 #: Seconds, of which only ratios matter: CPU time on a core of a 2.5 GHz Xeon, torch 2.13, forward and back together.

@@ -16,8 +16,7 @@ from torch import Tensor, nn
 
 from manyhands.errors import NonFiniteLoss
 from manyhands.parallel.interfaces import Batch, GradientReadyHook
-from manyhands.parallel.partitions.pipeline.evaluation import PipelineEvalModule
-from manyhands.parallel.partitions.pipeline.replica import keep_stages
+from manyhands.parallel.partitions.pipeline.replica import PipelineEvalModule, keep_stages
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.research.literature.ampnet.graph import Graph, count_samples, get_node_modules
 from manyhands.research.literature.ampnet.runtime import GraphRuntime

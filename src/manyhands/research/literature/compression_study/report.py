@@ -138,7 +138,7 @@ def _collect_runs(lines: Sequence[CellSummary], rows: Sequence[Row], scale: Metr
 
 def _count_message_rounds(compress: str, line: CellSummary) -> int:
     """Count the blocking message rounds per step: the compressor's collectives and the synchronizations before them."""
-    from manyhands.communication.compression.common.layout import VectorLayout
+    from manyhands.communication.compression.common.state import VectorLayout
     from manyhands.communication.compression.compressor import parse_compressor
 
     assert line.measured is not None

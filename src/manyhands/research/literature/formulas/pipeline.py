@@ -5,7 +5,7 @@
 
 Y. Huang et al. 2019, "GPipe: Efficient Training of Giant Neural Networks using Pipeline Parallelism", NeurIPS; D.
 Narayanan et al. 2021, "Efficient Large-Scale Language Model Training on GPU Clusters Using Megatron-LM", SC, section
-2.2. Stages are equal; for unequal ones, `schedule.compute_makespan` in `parallelism.pipeline.scheduling` finds the
+2.2. Stages are equal; for unequal ones, `schedule.compute_makespan` in `partitions.pipeline.scheduling` finds the
 longest path.
 """
 

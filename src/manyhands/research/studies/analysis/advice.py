@@ -15,7 +15,7 @@ no interval, and the gain must exceed what noise makes of equal plans (`plan_sta
 by the task's own metric (`primary_metric`). A task without a test set is judged by samples per second; the advice then
 says that learning is unknown.
 
-A plan that uses more cores than there are is never advised, and nothing is advised from doubtful times (`headlines`).
+A plan that uses more cores than there are is never advised, and nothing is advised from doubtful times (`plan_stats`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from manyhands.research.studies.analysis import curves, headlines
+from manyhands.research.studies.analysis import curves, plan_stats
 from manyhands.research.studies.analysis.curves import RELATIVE_LOSS_MARGIN, find_cost_to_target, get_last_finite_value
 from manyhands.research.studies.analysis.plan_stats import (
     MAX_NOISE_RATIO,
@@ -173,13 +173,13 @@ def _find_objection(alone: PlanAssessment | None, fastest: PlanAssessment | None
     Gains from a larger batch or from needing fewer samples may exceed the number of cores.
     """
     if any(_is_disturbed(assessment) for assessment in (alone, fastest) if assessment):
-        return headlines.DISTURBED_TEXT
+        return plan_stats.DISTURBED_TEXT
     if alone is None or fastest is None:
         return ""
     cores, batches = fastest.plan.cores, max(1.0, fastest.plan.batch / alone.plan.batch)
     fewer = estimate_paired_ratio(alone.samples, fastest.samples)
-    by_steps = headlines.find_objection(fastest.plan.compute_speed_ratio(alone.plan), cores, batches)
-    return by_steps or headlines.find_objection(fastest.gain, cores, batches * (fewer.value if fewer else 1.0))
+    by_steps = plan_stats.find_objection(fastest.plan.compute_speed_ratio(alone.plan), cores, batches)
+    return by_steps or plan_stats.find_objection(fastest.gain, cores, batches * (fewer.value if fewer else 1.0))
 
 
 def _choose_plan(alone: PlanAssessment | None, fastest: PlanAssessment | None) -> PlanAssessment | None:

@@ -19,7 +19,7 @@ from manyhands._internal.grouping import group_by, make_key_without
 from manyhands._internal.reports.document import Chart, Point, Series
 from manyhands._internal.reports.formatting import format_bytes, format_count, format_seconds
 from manyhands.research.studies import fits
-from manyhands.research.studies.analysis import headlines
+from manyhands.research.studies.analysis import plan_stats
 from manyhands.research.studies.analysis.cell_summary import pair_step_times
 from manyhands.research.studies.analysis.curves import (
     CostAxis,
@@ -126,7 +126,7 @@ def plot_speed_up(plans: Sequence[PlanStats]) -> Chart | None:
         title += ", {1} {0:.2f}×".format(*min(others))
     bases = _find_baselines(best, plans)
     paired = [speed for base in bases if (speed := best.compute_speed_ratio(base))]
-    title = headlines.choose_title(title, "speed-up over one worker", [best, *bases], most, paired)
+    title = plan_stats.choose_title(title, "speed-up over one worker", [best, *bases], most, paired)
     workers = {1, *(plan.workers for plan, _ in parallel)}
     weak = any(BATCH_PER_WORKER in plan.task for plan in plans)
     series = [Series(name, tuple(sorted((p for _, p in line), key=lambda p: p.x))) for name, line in lines.items()]
@@ -190,7 +190,7 @@ def plot_step_breakdown(plans: Sequence[PlanStats]) -> Chart | None:
     )
     if len(ordered) > 1:
         title += f", {ordered[-1].short} {100 * compute_overhead_fraction(ordered[-1]):.0f} %"
-    title = headlines.choose_title(title, "the parts of a step", [ordered[0], ordered[-1]])
+    title = plan_stats.choose_title(title, "the parts of a step", [ordered[0], ordered[-1]])
     named = [plan for plan in eligible if plan.alone or plan is ordered[0] or plan is ordered[-1]]
     shown = sorted([*named, *(plan for plan in eligible if plan not in named)][:MAX_BARS], key=_sum_phases_s)
     series = tuple(
@@ -230,7 +230,9 @@ def plot_throughput(plans: Sequence[PlanStats]) -> Chart | None:
         points.append(Point.at(plan.short, middle))
     title = f"{best.short} trains on {best.samples_per_s:,.0f} samples a second"
     title += f", {second.short} on {second.samples_per_s:,.0f}"
-    title = headlines.choose_title(title, "samples a second", [best, second], best.samples_per_s / second.samples_per_s)
+    title = plan_stats.choose_title(
+        title, "samples a second", [best, second], best.samples_per_s / second.samples_per_s
+    )
     note = "Global batch over the median step, medians over runs with 95 % bootstrap intervals."
     note += describe_omitted_plans(len(eligible) - len(points), "slower")
     return Chart("throughput", title, "plan", "samples/s", (Series("samples/s", tuple(points)),), "bars", note=note)
@@ -317,7 +319,7 @@ def _plot_curves(plans: Sequence[PlanStats], cost: CostAxis, target: float | Non
     if not by_samples:
         ends_s = [curve[-1].train_s / curve[-1].samples for curve in curves.values()]
         named = [plan for plan in shown if f" {plan.short}" in f" {title}"] or shown
-        title = headlines.choose_title(
+        title = plan_stats.choose_title(
             title, f"{format_metric_name(scale)} over time", named, ends_s[0] / (min(ends_s) or 1.0)
         )
     kept = sorted(curves, key=lambda name: (name != shown[0].short, f" {name}" not in f" {title}"))[:MAX_CURVES]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from manyhands._internal.reports.document import Analysis, AnalysisTable, Chart, Point, Series
 from manyhands._internal.reports.formatting import MISSING_VALUE, format_bytes, format_count, format_ms, format_seconds
-from manyhands.research.studies.analysis import charts, headlines
+from manyhands.research.studies.analysis import charts, plan_stats
 from manyhands.research.studies.analysis.advice import (
     PlanAssessment,
     PlanRecommendation,
@@ -50,7 +50,7 @@ def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> 
     curve_metric = select_curve_metric(row for plan in plans for row in plan.rows.values())
     target = advice.target.value if advice.target is not None and advice.target.scale == curve_metric else None
     sentences = [
-        describe_recommendation(advice) + headlines.describe_unranked(advice.unranked),
+        describe_recommendation(advice) + plan_stats.describe_unranked(advice.unranked),
         *describe_learning(advice),
         *describe_bottleneck(advice.fastest.plan if advice.fastest else None),
         *describe_reliability(lines),
@@ -84,7 +84,7 @@ def describe_recommendation(advice: PlanRecommendation) -> str:
     """Describe which plan to use, why, and with what confidence."""
     chosen, alone, fastest = advice.use, advice.alone, advice.fastest
     if advice.objection:
-        return f"No plan can be recommended: {advice.objection}. {headlines.MEASURE_AGAIN_TEXT}"
+        return f"No plan can be recommended: {advice.objection}. {plan_stats.MEASURE_AGAIN_TEXT}"
     if chosen is None:
         return f"No plan can be recommended: {_explain_no_recommendation(advice)}."
     if chosen is fastest and alone is None:
@@ -122,7 +122,7 @@ def _format_gain(assessment: PlanAssessment) -> str:
     ):  # through fewer samples or a larger batch; the table has it
         return f"at least {cores}× as fast" if (gain.low or 0) >= cores else f"probably at least {cores}× as fast"
     remark = f", 95 % over {gain.over}" if gain.pairs > 1 else ", as the machine's speed varied"
-    return f"{headlines.format_speed_ratio(gain, cores, interval=not is_too_wide(gain), remark=remark)} as fast"
+    return f"{plan_stats.format_speed_ratio(gain, cores, interval=not is_too_wide(gain), remark=remark)} as fast"
 
 
 def _describe_uncertainty(assessment: PlanAssessment) -> str:
@@ -375,7 +375,7 @@ def plot_time_to_target(advice: PlanRecommendation) -> tuple[Chart, ...]:
         title += ", which is no clear difference" if first is advice.fastest and advice.use is not first else ""
     subject = f"time to {goal}"
     title = (
-        f"{subject}, from doubtful runs" if advice.objection else headlines.choose_title(title, subject, [first.plan])
+        f"{subject}, from doubtful runs" if advice.objection else plan_stats.choose_title(title, subject, [first.plan])
     )
     missing = [candidate for candidate in advice.judged if not candidate.reached and not candidate.plan.oversubscribed]
     note = f"{target.sentence} Geometric means over runs with Student's 95 % interval; lower is better."

@@ -1,6 +1,6 @@
 """Learning curves from evaluation records: the samples or time needed to reach a target, and averages over runs.
 
-The cost is samples, or seconds of training without evaluation. `simulation.scaling.target` interpolates it.
+The cost is samples, or seconds of training without evaluation. `simulation.scaling` interpolates it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from manyhands.planning.simulation.scaling.target import MetricTarget
+from manyhands.planning.simulation.scaling import MetricTarget
 from manyhands.research.studies.analysis.cell_summary import CellSummary
 from manyhands.research.studies.analysis.primary_metric import (
     ACCURACY,

@@ -10,7 +10,7 @@ from manyhands._internal.grouping import group_by, group_pairs
 from manyhands._internal.reports.formatting import format_count
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import StepParts
-from manyhands.research.studies.analysis import headlines
+from manyhands.research.studies.analysis import plan_stats
 from manyhands.research.studies.analysis.cell_summary import CellSummary
 from manyhands.research.studies.analysis.curves import get_test_set_size, is_no_worse
 from manyhands.research.studies.analysis.plan_stats import (
@@ -180,28 +180,28 @@ def _describe_fastest_of_task(plans: Sequence[PlanStats]) -> list[str]:
     worse = any(_learns_less(*plan.lines) and plan.samples_per_s > single.samples_per_s for plan in plans)
     unbeaten = f"Nothing here {'that learns as much ' if worse else ''}is faster than {single.name}"
     if not parallel:
-        remark = headlines.describe_unranked(sum(plan.disturbed for plan in singles))
-        return [_explain_no_ranking(headlines.DISTURBED_TEXT) if single.disturbed else f"{unbeaten}.{remark}"]
+        remark = plan_stats.describe_unranked(sum(plan.disturbed for plan in singles))
+        return [_explain_no_ranking(plan_stats.DISTURBED_TEXT) if single.disturbed else f"{unbeaten}.{remark}"]
     gains = [(plan, gain) for plan in parallel if (gain := plan.compute_speed_ratio(single, plans=len(parallel)))]
     if not gains:
         return []
     (best, gain), *others = sorted(gains, key=lambda pair: (pair[1].disturbed, -pair[1].value))
-    if objection := headlines.find_objection(gain, best.cores):
+    if objection := plan_stats.find_objection(gain, best.cores):
         return [_explain_no_ranking(objection)]
     ranked = [plan for plan, other in others if not other.disturbed]
     aside = len(others) - len(ranked) + sum(plan.disturbed for plan in singles if plan is not single)
-    return [_describe_ranking(best, single, gain, ranked, unbeaten) + headlines.describe_unranked(aside)]
+    return [_describe_ranking(best, single, gain, ranked, unbeaten) + plan_stats.describe_unranked(aside)]
 
 
 def _explain_no_ranking(objection: str) -> str:
-    return f"These runs do not show which plan is fastest: {objection}. {headlines.MEASURE_AGAIN_TEXT}"
+    return f"These runs do not show which plan is fastest: {objection}. {plan_stats.MEASURE_AGAIN_TEXT}"
 
 
 def _describe_ranking(
     best: PlanStats, single: PlanStats, gain: PairedRatio, others: Sequence[PlanStats], unbeaten: str
 ) -> str:
     """Compare the fastest parallel plan with one process in a sentence, which ``unbeaten`` opens if the latter wins."""
-    times = headlines.format_speed_ratio(gain, best.cores, interval=not is_too_wide(gain))
+    times = plan_stats.format_speed_ratio(gain, best.cores, interval=not is_too_wide(gain))
     if is_too_wide(gain) or (_is_tie(gain) and max(*gain.drift, gain.value, 1 / gain.value) > MAX_NOISE_RATIO):
         why = "the machine's speed varied" if max(gain.drift) > 1 else f"its {gain.over} differ"
         text = f"{best.name} trains on {times} as many samples a second as {single.name}"

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from manyhands._internal.reports.document import Analysis, AnalysisTable, Chart, Point, Series
 from manyhands._internal.reports.formatting import MISSING_VALUE, format_count, format_ms, format_seconds
-from manyhands.research.studies.analysis import charts, headlines, sentences
+from manyhands.research.studies.analysis import charts, plan_stats, sentences
 from manyhands.research.studies.analysis.advice import (
     LearningTarget,
     PlanAssessment,
@@ -35,7 +35,7 @@ from manyhands.research.studies.analysis.plan_stats import (
 from manyhands.research.studies.analysis.primary_metric import format_metric_name, format_metric_value, get_metric_axis
 from manyhands.research.studies.fits import Estimate
 from manyhands.research.studies.grid import Study
-from manyhands.research.studies.report.provenance import describe_task
+from manyhands.research.studies.report.page import describe_task
 from manyhands.research.studies.runner import simulated_cells
 from manyhands.research.studies.runner.resolved_cells import get_plan_labels
 from manyhands.research.studies.store import Row
@@ -134,7 +134,7 @@ def _describe_best(
         return f"No speed-up can be given: {baseline.plan.name} did not reach {target} in every run."
     if best is None or best.gain is None:
         if baseline.plan.noisy:
-            return f"No speed-up can be given: {headlines.DISTURBED_TEXT}."
+            return f"No speed-up can be given: {plan_stats.DISTURBED_TEXT}."
         return f"No speed-up can be given: no other plan has undisturbed runs that all reached {target}."
     name = "PyTorch" if baseline.plan.lines[0].engine == EAGER and baseline.plan.alone else "the baseline"
     text = f"reaches {target} {_format_speedup(best.gain)} as fast as {name}"

@@ -31,8 +31,8 @@ from manyhands._internal.host.cpus import get_load_average
 from manyhands._internal.reports.formatting import format_count
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.launch.smoke_job import SUM_RANKS
 from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.worker_process import SUM_RANKS
 from manyhands.planning.simulation.costs.compute import ComputeCost
 from manyhands.research.studies.grid import Cell, Study
 from manyhands.research.studies.runner import gradient_noise, simulated_cells

@@ -23,7 +23,7 @@ from rich.console import Console
 
 from manyhands import api
 from manyhands._internal.grouping import group_pairs
-from manyhands._internal.host.processor import get_processor_name
+from manyhands._internal.host.cpus import get_processor_name
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.research.studies.grid import Cell, Study, Value

@@ -24,14 +24,14 @@ from manyhands import api
 from manyhands._internal import timing
 from manyhands._internal.grouping import find_varying_keys, group_by, make_key_without
 from manyhands._internal.host import cpus
-from manyhands._internal.limits import MAX_WORKERS
+from manyhands._internal.number_checks import MAX_WORKERS
 from manyhands._internal.reports.document import Chart, Point, Series
 from manyhands._internal.reports.formatting import format_ms
 from manyhands.errors import BadInput
 from manyhands.planning.cluster import Cluster, Quantity, load
 from manyhands.planning.simulation import with_gradients
 from manyhands.planning.simulation.costs.compute import ComputeCost
-from manyhands.planning.simulation.scaling.sweep import list_doublings
+from manyhands.planning.simulation.scaling import list_doublings
 from manyhands.research.studies.analysis.cell_summary import CellSummary, summarize
 from manyhands.research.studies.analysis.charts import SPEED_UP_AXIS_LABEL, describe_scaling, format_title, slugify
 from manyhands.research.studies.fits import Estimate

@@ -19,7 +19,7 @@ from typing import Any
 
 from manyhands import api
 from manyhands._internal.host import cpus, system
-from manyhands._internal.host.processor import get_processor_name
+from manyhands._internal.host.cpus import get_processor_name
 from manyhands.api.tasks.resumed_data import restore_file_version
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed

@@ -33,7 +33,7 @@ from manyhands.scripts.user_loop.coordination import coordinator
 from manyhands.scripts.user_loop.dry_run.step_events import StepEvents, StepListener
 from manyhands.scripts.user_loop.loading.batch_tracker import is_divided
 from manyhands.scripts.user_loop.run.torchrun import is_distributed
-from manyhands.scripts.user_loop.step.closures import find_closure, replace_closure
+from manyhands.scripts.user_loop.step.optimizer_step import find_closure, replace_closure
 from manyhands.scripts.user_loop.step_times import StepTimes
 from manyhands.scripts.user_loop.worker import LoopWorker
 

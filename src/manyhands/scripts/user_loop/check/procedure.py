@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
-from manyhands.scripts.user_loop.check import causes, comparison, host_causes, output_comparison
+from manyhands.scripts.user_loop.check import causes, comparison, output_comparison
 from manyhands.scripts.user_loop.check.draws import DrawsBySite
-from manyhands.scripts.user_loop.check.extension import DEFAULT_STEPS, MAX_STEPS
 from manyhands.scripts.user_loop.check.job import is_exact
+from manyhands.scripts.user_loop.check.recorder import DEFAULT_STEPS, MAX_STEPS
 from manyhands.scripts.user_loop.check.runner import CheckRunner, CheckTimeout
 from manyhands.scripts.user_loop.check.trace import BY_HAND, END, Trace
 from manyhands.scripts.user_loop.check.variations import RunVariation
@@ -174,15 +174,15 @@ def _find_host(
     runs: CheckRunner, finding: CheckFinding, reference: Trace, workers: Sequence[Trace], hosts: Sequence[str]
 ) -> CheckFinding:
     """Return the finding with the host that causes it, or else with the hosts of the workers that it names."""
-    if rounding := host_causes.blame_rounding(finding, workers, hosts):
+    if rounding := causes.blame_rounding(finding, workers, hosts):
         return rounding
     if workers and finding.code != "not_repeatable":
         runs.progress("running one process on each host")
-        if (traces := runs.run_on_each_host()) and (blamed := host_causes.blame_host(finding, reference, traces)):
+        if (traces := runs.run_on_each_host()) and (blamed := causes.blame_host(finding, reference, traces)):
             return blamed
     if finding.code == "fails":  # it has its host, and quotes the script's own output
         return finding
-    return dataclasses.replace(finding, cause=host_causes.name_hosts_of_ranks(finding.cause, hosts))
+    return dataclasses.replace(finding, cause=causes.name_hosts_of_ranks(finding.cause, hosts))
 
 
 def _align_draws(runs: CheckRunner, pair: _ComparedRuns) -> _ComparedRuns:

@@ -20,12 +20,12 @@ from typing import Any, Literal
 import torch
 
 from manyhands.scripts.user_loop.check.comparison import PERTURBATION, TOLERANCE, measure_joint_error
-from manyhands.scripts.user_loop.compare.evaluation_errors import (
+from manyhands.scripts.user_loop.compare.evaluations import (
     EvaluationError,
+    EvaluationSample,
     list_evaluation_errors,
     pair_evaluations,
 )
-from manyhands.scripts.user_loop.compare.evaluations import EvaluationSample
 from manyhands.scripts.user_loop.compare.observer import RunMode, TrainingSnapshot
 
 #: The size of a magnified difference is a matter of chance, so it may exceed the yardstick by this factor.

@@ -21,13 +21,11 @@ from manyhands._internal.torch_compat.distributed import (
     ignores_joined_ranks,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.compression.common.layout import VectorLayout
-from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.common.state import CompressorState, VectorLayout
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.communication.gradients.compressed import CompressedBuckets
-from manyhands.communication.gradients.exchange import GradientExchange
+from manyhands.communication.gradients.exchange import GradientExchange, find_tables
 from manyhands.communication.gradients.factors import Factors
-from manyhands.communication.gradients.rows import find_tables
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.scripts.user_loop.ddp.groups import ScriptGroups
 

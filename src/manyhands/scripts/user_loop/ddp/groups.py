@@ -5,16 +5,19 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import sys
 import time
 import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from manyhands._internal.torch_compat.distributed import default_store, get_group_timeout_s
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.counting import CommContext
+from manyhands.communication.payoff import PayoffMeter, RunShape
 from manyhands.communication.transports.gloo.two_level import TwoLevelCommunicator
 from manyhands.communication.transports.shared.neighbors import (
     NeighborCommunicator,
@@ -24,7 +27,6 @@ from manyhands.communication.transports.shared.neighbors import (
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.engine.autostart.startup.sitecustomize import ScriptProcess
 from manyhands.errors import CommunicationError, DeadlineExceeded
-from manyhands.scripts.user_loop.ddp.clock import ScriptClock
 
 #: How long the process that prints the report waits for the other ranks' parts of it.
 REPORT_WAIT_S = 2.0
@@ -150,3 +152,32 @@ def _gather(value: Any, group: Any) -> list[Any]:
     own = torch.tensor(list(text.ljust(int(longest))), dtype=torch.uint8, device="cpu")
     dist.all_gather(rows := [torch.zeros_like(own) for _ in range(group.size())], own, group)
     return [json.loads(bytes(row.tolist())) for row in rows]
+
+
+class ScriptClock:
+    """A step lasts from one exchange of the script's first model to the next. Those of other models are part of it."""
+
+    def __init__(self) -> None:
+        self.meter: PayoffMeter | None = None
+        #: In the present step.
+        self.exchange_s = self._update_s = 0.0
+        self._owner = 0
+        self._began_s = 0.0
+
+    def end_step(self, owner: object, comm: Communicator, period: int = 1) -> None:
+        """Note that a model's hook has ended a step. Its ranks exchange once in a ``period`` of steps."""
+        if self.meter is None and comm.overlaps:
+            self._owner = id(owner)
+            self.meter = PayoffMeter(comm, RunShape(period), lambda text: sys.stderr.write(f"manyhands: {text}\n"))
+            register_optimizer_step_pre_hook(lambda *_: self._add_update(-1))
+            register_optimizer_step_post_hook(lambda *_: self._add_update(1))
+        elif self.meter is not None and id(owner) == self._owner:
+            step_s = time.perf_counter() - self._began_s
+            is_whole = 0 <= self._update_s <= step_s - self.exchange_s  # not if the pass is an optimizer's closure
+            self.meter.add_step(step_s, step_s - self.exchange_s, self._update_s * is_whole)
+        else:
+            return
+        self._began_s, self.exchange_s, self._update_s = time.perf_counter(), 0.0, 0.0
+
+    def _add_update(self, sign: int) -> None:
+        self._update_s += sign * time.perf_counter()

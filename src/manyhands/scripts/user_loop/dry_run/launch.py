@@ -159,7 +159,7 @@ class ScriptDryRun:
                 "relative path, or pass the path as an argument."
             )
         hooks = re.escape(str(Path(__file__).parent.parent))
-        traceback = re.sub(rf'  File "{hooks}.(compare|advise|check|dry_run).*\n(    .*\n)*', "", error.traceback)
+        traceback = re.sub(rf'  File "{hooks}.(compare|advise|check|dry_run)\W.*\n(    .*\n)*', "", error.traceback)
         traceback = re.sub(rf'  File "{re.escape(torch_patches.__file__)}.*\n(    .*\n)*', "", traceback)
         start = max(traceback.find(f'  File "{os.path.abspath(script)}"'), 0)
         return FactoryFailed(subject or script, reason + hint + self.format_output(error.rank), traceback[start:])

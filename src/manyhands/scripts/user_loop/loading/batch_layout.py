@@ -20,8 +20,7 @@ from torch.utils.data import (
 
 from manyhands._internal.patching import wrap_module_call
 from manyhands.errors import BadInput
-from manyhands.scripts.user_loop.loading.batch_rows import iter_shapes
-from manyhands.scripts.user_loop.loading.batch_shares import LoaderShare
+from manyhands.scripts.user_loop.loading.batch_shares import LoaderShare, iter_shapes
 from manyhands.scripts.user_loop.loading.loader_coordinator import LoaderCoordinator
 
 #: In fewer batches, a random order could have separate ranges by chance.

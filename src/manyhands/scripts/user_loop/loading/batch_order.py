@@ -15,7 +15,7 @@ import torch
 from torch.utils.data import BatchSampler, DistributedSampler, RandomSampler, SequentialSampler
 
 from manyhands.tasks.data.loaders import random_state
-from manyhands.tasks.data.loaders.order import list_samplers
+from manyhands.tasks.data.loaders.data_loader import list_samplers
 from manyhands.tasks.data.loaders.random_state import GeneratorStates, RandomScope
 
 

@@ -33,7 +33,7 @@ from manyhands.errors import BadInput
 from manyhands.scripts.user_loop.loading.batch_order import BatchOrder, SharedScope
 from manyhands.scripts.user_loop.loading.batch_shares import Divider, LoaderShare, is_divided
 from manyhands.tasks.data.loaders import random_state
-from manyhands.tasks.data.loaders.order import BATCHES_PER_DRAW, draw_base_seed
+from manyhands.tasks.data.loaders.data_loader import BATCHES_PER_DRAW, draw_base_seed
 from manyhands.tasks.data.loaders.processes import LoaderProcessInit
 from manyhands.training.sampling.sampler import derive_worker_seed
 

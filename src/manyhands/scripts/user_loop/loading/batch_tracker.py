@@ -12,8 +12,7 @@ from typing import NamedTuple
 import torch
 
 from manyhands.errors import BadInput, OutOfStep
-from manyhands.scripts.user_loop.loading.batch_rows import RowCounts
-from manyhands.scripts.user_loop.loading.batch_shares import Divider, LoaderShare, is_divided
+from manyhands.scripts.user_loop.loading.batch_shares import Divider, LoaderShare, RowCounts, is_divided
 from manyhands.scripts.user_loop.loading.batch_statistics import BatchStatisticsCheck
 from manyhands.scripts.user_loop.loading.epochs import LoaderPass, LoaderPasses
 from manyhands.scripts.user_loop.loading.loader_coordinator import LoaderCoordinator

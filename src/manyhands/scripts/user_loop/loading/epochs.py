@@ -28,7 +28,7 @@ from manyhands.scripts.user_loop.loading.batch_shares import Divider, LoaderShar
 from manyhands.scripts.user_loop.loading.batch_statistics import BatchStatisticsCheck
 from manyhands.scripts.user_loop.loading.loader_coordinator import LoaderCoordinator
 from manyhands.scripts.user_loop.step_times import StepTimes
-from manyhands.training.sampling.loader_sampler import iter_with_last_flag
+from manyhands.training.sampling.sampler import iter_with_last_flag
 
 #: Of a longer pass, the shares are not kept for `LoopWorker.gather`.
 MAX_SHARES = 1_000_000

@@ -23,8 +23,13 @@ from manyhands.communication.communicator import Communicator
 from manyhands.engine.tape import saved_value
 from manyhands.parallel.strategies.common.step_sync import all_gather_json, all_gather_rows
 from manyhands.scripts.user_loop.call_sites import CallSite, find_call_site
-from manyhands.scripts.user_loop.losses.graph import AutogradEdge, get_operation_name
-from manyhands.scripts.user_loop.losses.layouts import SampleDependence, SampleLayout, SampleLayoutResolver
+from manyhands.scripts.user_loop.losses.layouts import (
+    AutogradEdge,
+    SampleDependence,
+    SampleLayout,
+    SampleLayoutResolver,
+    get_operation_name,
+)
 from manyhands.scripts.user_loop.losses.terms import LossFactor, LossTerm, ParsedLoss, read_terms
 from manyhands.scripts.user_loop.losses.weights import (
     FactorHistory,

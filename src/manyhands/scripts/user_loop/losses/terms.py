@@ -16,20 +16,22 @@ import torch
 from torch import Tensor
 
 from manyhands.engine.tape import output_shape, saved_value
-from manyhands.scripts.user_loop.losses.graph import (
+from manyhands.scripts.user_loop.losses.layouts import (
     ADDITIONS,
+    POSITIONAL_REASON,
     REDUCE_MEAN,
     RESHAPES,
     SELECTIONS,
     SUMS,
     AutogradEdge,
+    SampleDependence,
+    SampleLayout,
     find_norm_input,
     get_inputs,
     get_operation_name,
     get_saved_dims,
     get_saved_integer,
 )
-from manyhands.scripts.user_loop.losses.layouts import POSITIONAL_REASON, SampleDependence, SampleLayout
 
 #: A loss with more paths than this from its root to its terms is not read.
 MAX_PATHS = 20_000

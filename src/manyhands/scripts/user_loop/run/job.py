@@ -30,8 +30,7 @@ from manyhands.scripts.user_loop.ddp.options import MOVE_ADVICE, format_library_
 from manyhands.scripts.user_loop.run import signals
 from manyhands.scripts.user_loop.run.exit_status import check_exit, describe_exit, flush_files
 from manyhands.scripts.user_loop.run.progress import ErrorLine, WorkerStage
-from manyhands.scripts.user_loop.run.standard_error import filter_stderr
-from manyhands.scripts.user_loop.run.standard_input import close_standard_input
+from manyhands.scripts.user_loop.run.standard_streams import close_standard_input, filter_stderr
 from manyhands.scripts.user_loop.step.torch_hooks import BackwardFn, intercept_backward
 from manyhands.scripts.user_loop.step.unprepared import PREPARE_EXAMPLE
 

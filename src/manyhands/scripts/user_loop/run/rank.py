@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from manyhands.communication.transports.torch_distributed.store_socket import confine_store
+from manyhands.communication.transports.torch_distributed.rendezvous import confine_store
 from manyhands.engine.autostart.record import read_options
 from manyhands.engine.autostart.script_end import enclose_script
 from manyhands.errors import ManyhandsError
@@ -29,8 +29,7 @@ from manyhands.scripts.user_loop import join
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
 from manyhands.scripts.user_loop.run import host_groups, job, torchrun
 from manyhands.scripts.user_loop.run.exit_status import check_exit
-from manyhands.scripts.user_loop.run.standard_error import filter_stderr
-from manyhands.scripts.user_loop.run.standard_input import close_standard_input
+from manyhands.scripts.user_loop.run.standard_streams import close_standard_input, filter_stderr
 from manyhands.tasks.data.loaders.random_state import seed_all
 from manyhands.training.machine_facts import collect_machine_environment
 

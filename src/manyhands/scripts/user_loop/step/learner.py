@@ -22,7 +22,7 @@ from manyhands.parallel.interfaces import Batch, Partners, Replica, Strategy
 from manyhands.parallel.partitions.cut import ReplicaFactory
 from manyhands.parallel.partitions.sharded.replica import ShardedReplica
 from manyhands.parallel.replica.data_replica import DataReplica
-from manyhands.parallel.replica.views import StorageTracker
+from manyhands.parallel.replica.flat_model import StorageTracker
 from manyhands.scripts.user_loop.step.gradients import FlatGradients
 from manyhands.scripts.user_loop.step.replica import NO_LOSS, LoopReplica, PausePoint, pause
 

@@ -25,10 +25,10 @@ from manyhands.parallel.replica.updates.slice_update import flatten_in_memory_or
 from manyhands.parallel.strategies.common.step_sync import all_gather_rows
 from manyhands.scripts.user_loop.coordination.coordinator import Coordinator
 from manyhands.scripts.user_loop.coordination.messages import Event
-from manyhands.scripts.user_loop.loading.batch_rows import count_rows, take_rows
+from manyhands.scripts.user_loop.loading.batch_shares import count_rows, take_rows
 from manyhands.scripts.user_loop.step.learner import OptimizerDriver
 from manyhands.scripts.user_loop.step.torch_hooks import NormFn
-from manyhands.tasks.models.multiple_inputs import remove_unpack_hook, unpack_inputs
+from manyhands.tasks.models.hooks import remove_unpack_hook, unpack_inputs
 from manyhands.training.checkpoints import run_state
 from manyhands.training.checkpoints.whole_model import gather_state_dict, take_local_shard
 from manyhands.training.json_collectives import broadcast_value

@@ -25,8 +25,13 @@ from manyhands.scripts.user_loop.coordination.coordinator import Coordinator
 from manyhands.scripts.user_loop.coordination.messages import Event
 from manyhands.scripts.user_loop.loading.prepared_loader import DividedLoader, get_passes
 from manyhands.scripts.user_loop.step import partitioned_model
-from manyhands.scripts.user_loop.step.closures import StepArguments, find_closure, replace_closure, synchronize_closure
 from manyhands.scripts.user_loop.step.learner import OptimizerDriver
+from manyhands.scripts.user_loop.step.optimizer_step import (
+    StepArguments,
+    find_closure,
+    replace_closure,
+    synchronize_closure,
+)
 
 PREPARE_EXAMPLE = "`model, optimizer, loader = worker.prepare(model, optimizer, loader)`"
 

@@ -16,8 +16,7 @@ from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.tasks.data import pixels
 from manyhands.tasks.data.dataset import Splits
-from manyhands.tasks.data.files.idx import IdxFile, find_files
-from manyhands.tasks.data.files.paths import find_folder, iter_data_folders
+from manyhands.tasks.data.files import IdxFile, find_files, find_folder, iter_data_folders
 
 FILES = (
     IdxFile("train-images-idx3-ubyte", (60000, 28, 28), ""),

@@ -19,9 +19,7 @@ from manyhands.errors import BadInput, DamagedFile
 from manyhands.tasks.data import pixels
 from manyhands.tasks.data.built_in import fashion_mnist
 from manyhands.tasks.data.dataset import Splits
-from manyhands.tasks.data.files.download import fetch
-from manyhands.tasks.data.files.idx import IdxFile, find_files
-from manyhands.tasks.data.files.paths import find_folder, iter_data_folders
+from manyhands.tasks.data.files import IdxFile, fetch, find_files, find_folder, iter_data_folders
 
 log = logging.getLogger(__name__)
 

@@ -19,8 +19,7 @@ from manyhands._internal.cache import get_cache_root
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.tasks.data.dataset import Splits
-from manyhands.tasks.data.files.download import fetch
-from manyhands.tasks.data.files.paths import find_folder, iter_data_folders
+from manyhands.tasks.data.files import fetch, find_folder, iter_data_folders
 from manyhands.tasks.data.text import split_text
 
 log = logging.getLogger(__name__)

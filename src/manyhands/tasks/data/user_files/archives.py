@@ -33,7 +33,7 @@ from manyhands.tasks.data.user_files.options import (
     format_number,
     has_few_integers,
 )
-from manyhands.tasks.data.user_files.samples import build_splits, split_arrays
+from manyhands.tasks.data.user_files.split import build_splits, split_arrays
 
 _INPUT_NAMES = ("x", "inputs", "input", "data", "features", "images", "arr0")
 _TARGET_NAMES = ("y", "target", "targets", "label", "labels", "arr1")

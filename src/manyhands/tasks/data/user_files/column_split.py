@@ -10,14 +10,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.tasks.data.user_files import dates, split
-from manyhands.tasks.data.user_files.categories import list_categories
 from manyhands.tasks.data.user_files.cells import normalize_name
-from manyhands.tasks.data.user_files.date_columns import infer_times
+from manyhands.tasks.data.user_files.dates import infer_times
 from manyhands.tasks.data.user_files.hashes import SampleFields, draw, hash_texts
 from manyhands.tasks.data.user_files.known import get_fingerprints
 from manyhands.tasks.data.user_files.numbers import parse_columns
 from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, format_number, format_option_hint
-from manyhands.tasks.data.user_files.raw_table import RawTable, TextColumn
+from manyhands.tasks.data.user_files.raw_table import RawTable, TextColumn, list_categories
 from manyhands.tasks.data.user_files.split import SampleSplit
 
 BY_GROUP, BY_TIME = "split_by_group", "split_by_time"

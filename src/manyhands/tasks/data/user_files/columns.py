@@ -19,12 +19,11 @@ from numpy.typing import NDArray
 
 from manyhands.errors import shorten
 from manyhands.tasks.data.user_files import dates
-from manyhands.tasks.data.user_files.categories import find_spellings, is_alphabet, list_categories
 from manyhands.tasks.data.user_files.cells import ID_NAME, is_date, is_missing, normalize_name
-from manyhands.tasks.data.user_files.date_columns import DATE_NAME, infer_times
+from manyhands.tasks.data.user_files.dates import DATE_NAME, infer_times
 from manyhands.tasks.data.user_files.numbers import MAX_RARE_WORDS
 from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, format_names
-from manyhands.tasks.data.user_files.raw_table import Cells, TextColumn
+from manyhands.tasks.data.user_files.raw_table import Cells, TextColumn, find_spellings, is_alphabet, list_categories
 
 #: The most frequent categories of a column get a feature each.
 MAX_CATEGORIES = 100

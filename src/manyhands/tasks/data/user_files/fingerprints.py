@@ -6,7 +6,8 @@ The file is in the format of safetensors. Each tensor holds sorted hashes, and i
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import math
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,8 +18,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands._internal import files
-from manyhands.tasks.data.user_files import sketches
-from manyhands.tasks.data.user_files.hashes import Hashes, Mask, SampleFields, is_among, sort_distinct
+from manyhands.tasks.data.user_files.hashes import (
+    Hashes,
+    Mask,
+    SampleFields,
+    estimate_agreement,
+    is_among,
+    place_hashes,
+    sort_distinct,
+)
 from manyhands.tasks.data.user_files.options import format_names
 from manyhands.tasks.data.user_files.overlap import TrainingOverlap
 
@@ -40,6 +48,14 @@ _UNRECORDED, _PRECISION, _SCALES = "unrecorded", "precision", "scales"
 #: The groups that were trained on, by their column. Without a column, it marks a training that had none.
 _GROUPS = "groups"
 _NONE = np.zeros(0, np.uint64)
+#: A distinctive sketch confuses at most about this share of unrelated rows with a known one.
+CHANCE = 0.002
+_STARTS = 4
+_MAX_COLUMNS = 64
+#: The steps of a grid, in standard deviations. The coarsest that tells rows apart is used.
+_GRIDS = 1 / 4, 1 / 32, 1 / 256
+#: Rows are copies if at most the first share is distinct, where at most the second would agree by chance.
+_MAX_DISTINCT, _MAX_EXPECTED = 0.65, 0.1
 
 
 class FingerprintKey(NamedTuple):
@@ -97,7 +113,7 @@ class Fingerprints:
         if fields.are_columns and len(new):
             generation += 1
             rows = fields.take(new[np.unique(digest[new], return_index=True)[1]])
-            for sketch in sketches.choose_sketches(rows):
+            for sketch in choose_sketches(rows):
                 key = FingerprintKey(DISTINCTIVE if sketch.is_distinctive else CLOSE, *sketch[:2], generation)
                 added[key] = sort_distinct(rows.digest(key.names, steps=key.steps))
             distinct = {x: _list_distinct(rows.values[x][:1000]) for x in names if rows.is_quantity(x)}
@@ -141,7 +157,7 @@ class Fingerprints:
             return rows[:0]
         found = rows[self.find(fields.take(rows), *roles)]
         hits, total = (len(sort_distinct(fields.digest()[x])) for x in (found, rows))
-        return found if hits >= 3 + 2 * sketches.CHANCE * len(keys) * total else rows[:0]
+        return found if hits >= 3 + 2 * CHANCE * len(keys) * total else rows[:0]
 
     def compare(self, fields: SampleFields, rows: NDArray[np.intp]) -> TrainingOverlap:
         """Count the samples among ``rows`` that the model has been trained on."""
@@ -200,3 +216,71 @@ def _find_rounding(values: NDArray[Any]) -> float:
     """Return the step to which numbers are rounded; 0 unless most of them lie one such step from the next."""
     gaps = np.diff(_list_distinct(values))
     return float(gaps.min()) if len(gaps) > 2 and np.median(gaps) < 1.5 * gaps.min() else 0.0
+
+
+# -- sketches ----------------------------------------------------------------------------------------------------------
+# Choose the few columns by which a row is still recognized after its others have been rounded, converted or removed.
+#
+# This is locality-sensitive hashing by bands (Indyk & Motwani 1998). Each *sketch* begins at another column, and takes
+# as many as tell the rows of this table apart. Some take numbers as they are, and some on a grid.
+
+
+class RowSketch(NamedTuple):
+    """Some fields and their grids. One that is not distinctive has most fields, and rows of one table agree in it."""
+
+    names: tuple[str, ...]
+    steps: tuple[float, ...]
+    is_distinctive: bool
+
+
+def choose_sketches(fields: SampleFields) -> list[RowSketch]:
+    """Return the sketches for these distinct rows; none if their columns have too few values."""
+    names = list(fields.values)[:: math.ceil(len(fields.values) / _MAX_COLUMNS)]
+    scales = {name: _measure_scale(fields, name) for name in names}
+    sketches = list(_iter_sketches(fields, dict.fromkeys(names, 0.0), len(names) * (_STARTS - 1) // _STARTS))
+    sketches += _find_stamped(fields, names)
+    for grid in _GRIDS if any(scales.values()) else ():
+        found = _iter_sketches(fields, {name: float(f"{grid * x:.4g}") for name, x in scales.items()}, len(names))
+        # On the coarsest grid, unrelated rows agree if their columns are correlated.
+        if kept := [sketch for sketch in found if sketch.is_distinctive or grid != _GRIDS[0]]:
+            sketches += kept
+            break
+    return list({frozenset(zip(x.names, x.steps, strict=True)): x for x in sketches}.values())
+
+
+def _find_stamped(fields: SampleFields, names: list[str]) -> list[RowSketch]:
+    """Return a sketch without the one column, such as a time of loading, that hides copies of most rows; or none."""
+    parts = {name: place_hashes(fields.hash_field(name), place) for place, name in enumerate(names, 1)}
+    total = np.sum(list(parts.values()), axis=0)
+    for stamp in (name for name in names if len(sort_distinct(total - parts[name])) < _MAX_DISTINCT * len(fields)):
+        others = tuple(name for name in names if name != stamp)
+        if len(fields) * math.prod(estimate_agreement(parts[name]) for name in others) < _MAX_EXPECTED:
+            return [RowSketch(others, (0.0,) * len(others), is_distinctive=False)]
+    return []
+
+
+def _measure_scale(fields: SampleFields, name: str) -> float:
+    """Return a quantity's standard deviation without its outliers; 0 for any other field."""
+    values = fields.values[name]
+    if not fields.is_quantity(name) or not len(known := values[~np.isnan(values)].astype(np.float64)):
+        return 0.0
+    return float(known.clip(*np.quantile(known, [0.02, 0.98])).std())
+
+
+def _iter_sketches(fields: SampleFields, steps: Mapping[str, float], limit: int) -> Iterator[RowSketch]:
+    names, count = list(steps), len(fields)
+    hashed: dict[str, tuple[Hashes, float]] = {}
+    for start in sorted({k * len(names) // _STARTS for k in range(_STARTS)}):
+        window = (names[start:] + names[:start])[:limit]
+        total, expected = np.zeros(count, np.uint64), float(count)  # of the rows that agree with one, if independent
+        for place, name in enumerate(window, 1):
+            if name not in hashed:
+                hashed[name] = (hashes := fields.hash_field(name, steps[name])), estimate_agreement(hashes)
+            total += place_hashes(hashed[name][0], place)
+            expected *= hashed[name][1]
+            if expected > CHANCE:
+                continue
+            is_distinctive = 2 * (count - len(sort_distinct(total))) <= CHANCE * count
+            if is_distinctive or (place == limit and expected < CHANCE**2):
+                yield RowSketch(tuple(window[:place]), tuple(steps[x] for x in window[:place]), is_distinctive)
+                break

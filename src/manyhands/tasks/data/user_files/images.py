@@ -24,7 +24,7 @@ from manyhands.tasks.data.user_files.classes import get_known_classes, keep_know
 from manyhands.tasks.data.user_files.hashes import SampleFields, hash_texts
 from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names
 from manyhands.tasks.data.user_files.pretrained import ImageFormat, load_image_format
-from manyhands.tasks.data.user_files.samples import build_splits
+from manyhands.tasks.data.user_files.split import build_splits
 
 SUFFIXES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm", ".avif")
 #: Images of one size keep it up to this side; all others are scaled to `DEFAULT_SIDE`.

@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal.model_files import ModelFiles
-from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
+from manyhands._internal.model_names import ModelFiles, PretrainedSpec, parse_pretrained
 from manyhands.errors import BadInput, shorten
 from manyhands.tasks.data.sequences import RaggedRows
 from manyhands.tasks.data.user_files.options import UnreadableFile, as_list

@@ -36,8 +36,8 @@ from manyhands.tasks.data.user_files.known import (
     without_split,
 )
 from manyhands.tasks.data.user_files.options import VERSION, FileOptions, UnreadableFile, complete_hints, format_names
-from manyhands.tasks.data.user_files.samples import get_targets
 from manyhands.tasks.data.user_files.spec import FILE_SPEC, get_file_kind, iter_parquet_files, parse_file_spec
+from manyhands.tasks.data.user_files.split import get_targets
 
 DESCRIPTION_FILE = "data.json"
 #: The leading bytes of each image that enter the digest of a folder, besides its name and size.
@@ -298,8 +298,8 @@ def encode_rows(path: str | os.PathLike[str], *, run: str | os.PathLike[str]) ->
     In the run's ``data.json``, ``target`` has the ``classes`` in the order of the outputs; for a regression, the
     prediction is output · ``std`` + ``mean``.
     """
-    from manyhands.tasks.data.user_files.new_rows import iter_new_rows
     from manyhands.tasks.data.user_files.table_encoder import TableEncoder
+    from manyhands.tasks.data.user_files.table_files import iter_new_rows
     from manyhands.tasks.data.user_files.table_source import TableSource
 
     description = read_description(Path(run))

@@ -9,14 +9,18 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.tasks.data.user_files import dates, magnitudes
-from manyhands.tasks.data.user_files.categories import list_categories, list_words
+from manyhands.tasks.data.user_files import dates
 from manyhands.tasks.data.user_files.columns import InputEntry
-from manyhands.tasks.data.user_files.differences import Differences
+from manyhands.tasks.data.user_files.differences import (
+    Differences,
+    assume_magnitudes,
+    measure_magnitudes,
+    merge_magnitudes,
+)
 from manyhands.tasks.data.user_files.fingerprints import TESTED, TRAINED
 from manyhands.tasks.data.user_files.known import get_fingerprints
 from manyhands.tasks.data.user_files.options import format_names
-from manyhands.tasks.data.user_files.raw_table import Cells
+from manyhands.tasks.data.user_files.raw_table import Cells, list_categories, list_words
 from manyhands.tasks.data.user_files.table_encoder import ParsedRows, TableEncoder, list_fields
 
 #: A number is far out if it lies beyond the range of training by this share of that range.
@@ -48,9 +52,9 @@ def observe(encoder: TableEncoder, columns: Mapping[str, Cells], rows: NDArray[n
                 "zeros": float((values == 0).mean()),
                 "distinct": len(np.unique(np.asarray(cells)[some])) / len(some),
             }
-            if "part" not in entry and (found := magnitudes.measure_magnitudes(np.asarray(cells)[some], partitions)):
+            if "part" not in entry and (found := measure_magnitudes(np.asarray(cells)[some], partitions)):
                 facts["magnitudes"] = found
-        merges: dict[str, Any] = {"min": min, "magnitudes": magnitudes.merge_magnitudes, "unseen": lambda x, _: x}
+        merges: dict[str, Any] = {"min": min, "magnitudes": merge_magnitudes, "unseen": lambda x, _: x}
         seen[entry["name"]] = facts | {k: merges.get(k, max)(x, facts.get(k, x)) for k, x in earlier.items()}
     return seen
 
@@ -97,7 +101,7 @@ def compare(
                 found.append(("are zero, which training has seldom seen", values == 0, 0.5))
             if seen.get("distinct", 0) > _RARE_SHARE:
                 differences.add_varying(f"column {column}", values[rows])
-            assumed = magnitudes.assume_magnitudes(entry["mean"], entry["std"], seen.get("min", 0))
+            assumed = assume_magnitudes(entry["mean"], entry["std"], seen.get("min", 0))
             differences.add_numbers(f"column {column}", values[rows], seen.get("magnitudes", assumed))
         for problem, mask, usual in found:
             hits = rows[mask[rows]]

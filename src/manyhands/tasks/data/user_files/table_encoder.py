@@ -20,7 +20,6 @@ from torch import Tensor
 from manyhands._internal.number_checks import check_memory
 from manyhands.tasks.data.sequences import RaggedRows
 from manyhands.tasks.data.user_files import dates
-from manyhands.tasks.data.user_files.categories import list_categories, list_words
 from manyhands.tasks.data.user_files.cells import MISSING_AMONG_NUMBERS
 from manyhands.tasks.data.user_files.columns import InputEntry
 from manyhands.tasks.data.user_files.delimited import NO_SEPARATOR
@@ -28,7 +27,7 @@ from manyhands.tasks.data.user_files.hashes import SampleFields, hash_texts
 from manyhands.tasks.data.user_files.numbers import blank_unreadable_numbers, parse_columns
 from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, as_list
 from manyhands.tasks.data.user_files.pretrained import tokenize_texts
-from manyhands.tasks.data.user_files.raw_table import Cells, RawTable, map_on_threads
+from manyhands.tasks.data.user_files.raw_table import Cells, RawTable, list_categories, list_words, map_on_threads
 from manyhands.tasks.data.user_files.table_source import list_input_columns
 
 #: Features are computed for blocks of rows of about this size, which stay in the cache.

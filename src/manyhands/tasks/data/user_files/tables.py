@@ -16,7 +16,6 @@ from torch import Tensor
 from manyhands.tasks.data.dataset import Arrays, Dataset, Splits
 from manyhands.tasks.data.sequences import TokenSequences
 from manyhands.tasks.data.user_files import column_split, columns, split, table_comparison, targets
-from manyhands.tasks.data.user_files.categories import list_categories, list_words
 from manyhands.tasks.data.user_files.cells import normalize_name, parse_number
 from manyhands.tasks.data.user_files.columns import InputEntry
 from manyhands.tasks.data.user_files.differences import Differences
@@ -31,8 +30,15 @@ from manyhands.tasks.data.user_files.options import (
     format_option_hint,
 )
 from manyhands.tasks.data.user_files.pretrained import choose_length, load_tokenizer
-from manyhands.tasks.data.user_files.raw_table import Cells, RawTable, TextColumn, map_on_threads
-from manyhands.tasks.data.user_files.samples import build_splits
+from manyhands.tasks.data.user_files.raw_table import (
+    Cells,
+    RawTable,
+    TextColumn,
+    list_categories,
+    list_words,
+    map_on_threads,
+)
+from manyhands.tasks.data.user_files.split import build_splits
 from manyhands.tasks.data.user_files.table_encoder import TableEncoder, list_fields
 from manyhands.tasks.data.user_files.table_files import read_table
 from manyhands.tasks.data.user_files.table_source import TableSource

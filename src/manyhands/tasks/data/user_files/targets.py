@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.errors import shorten
-from manyhands.tasks.data.user_files.categories import find_spellings, is_alphabet, list_categories, list_words
 from manyhands.tasks.data.user_files.cells import ID_NAME, is_missing, normalize_category, normalize_name
 from manyhands.tasks.data.user_files.classes import match_classes
 from manyhands.tasks.data.user_files.hashes import Hashes, hash_numbers, hash_texts, place_hashes
@@ -23,7 +22,15 @@ from manyhands.tasks.data.user_files.options import (
     format_option_hint,
     has_few_integers,
 )
-from manyhands.tasks.data.user_files.raw_table import Cells, RawTable, TextColumn
+from manyhands.tasks.data.user_files.raw_table import (
+    Cells,
+    RawTable,
+    TextColumn,
+    find_spellings,
+    is_alphabet,
+    list_categories,
+    list_words,
+)
 from manyhands.tasks.data.user_files.table_files import TARGET_NAMES
 
 _AS_REGRESSION = format_option_hint("objective='regression'")

@@ -24,7 +24,7 @@ from manyhands.tasks.data.user_files import pretrained, split
 from manyhands.tasks.data.user_files.decoding import read_text
 from manyhands.tasks.data.user_files.hashes import SampleFields, hash_texts
 from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile
-from manyhands.tasks.data.user_files.samples import build_splits
+from manyhands.tasks.data.user_files.split import build_splits
 
 DEFAULT_CHARACTERS = 64
 #: BERT's share of hidden tokens (Devlin et al. 2019, arXiv:1810.04805).

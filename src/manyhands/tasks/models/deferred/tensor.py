@@ -24,8 +24,7 @@ from manyhands._internal.host.process_memory import unmap_freed_blocks
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_function_modes, without_modes
 from manyhands._internal.torch_compat.operators import operator_name, returns_views, written_arguments
-from manyhands._internal.torch_compat.storages import storage_id
-from manyhands._internal.torch_compat.tensors import PARAMETER_FLAG, make_wrapper_subclass, swap_tensors
+from manyhands._internal.torch_compat.tensors import PARAMETER_FLAG, make_wrapper_subclass, storage_id, swap_tensors
 from manyhands._internal.torch_compat.trees import tree_flatten, tree_leaves, tree_unflatten
 from manyhands.tasks.models.deferred.history import (
     RecordedCall,

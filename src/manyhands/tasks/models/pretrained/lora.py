@@ -11,12 +11,11 @@ from typing import Any
 import safetensors.torch
 import torch
 
-from manyhands._internal.model_files import ModelFiles
-from manyhands._internal.model_names import ADAPTER_CONFIG
+from manyhands._internal.model_names import ADAPTER_CONFIG, ModelFiles
 from manyhands._internal.number_checks import check_integer, is_positive
 from manyhands.errors import BadInput, shorten
-from manyhands.tasks.models.new_classes import append_rows, is_longer
 from manyhands.tasks.models.pretrained.request import ModelRequest
+from manyhands.tasks.models.weights import append_rows, is_longer
 
 #: The options of an ``hf:`` model that concern LoRA. ``adapter`` is the folder of one whose training continues.
 OPTIONS = ("lora", "lora_alpha", "lora_dropout", "lora_targets", "adapter")

@@ -10,12 +10,11 @@ import timm
 import torch
 from torch import nn
 
-from manyhands._internal.model_files import ModelFiles
-from manyhands.tasks.models.logits import cast_inputs
-from manyhands.tasks.models.new_classes import is_extension, load_shorter_tensors
+from manyhands._internal.model_names import ModelFiles
+from manyhands.tasks.models.hooks import cast_inputs
 from manyhands.tasks.models.pretrained.output_layer import reorder_outputs
 from manyhands.tasks.models.pretrained.request import RANDOM_WEIGHTS_NOTE, BuildReport, ModelRequest
-from manyhands.tasks.models.weights import list_stored_tensors
+from manyhands.tasks.models.weights import is_extension, list_stored_tensors, load_shorter_tensors
 
 #: Options of ``timm.create_model`` that would read weights in any format.
 _LOADING_OPTIONS = ("checkpoint_path", "pretrained_cfg", "pretrained_cfg_overlay")

@@ -1,4 +1,4 @@
-// The pointwise work of one sample in one step, forward and backward. The formulas are in recurrence/reference.py.
+// The pointwise work of one sample in one step, forward and backward. The formulas are in recurrence/stack.py.
 //
 // A row has blocks of P floats, the hidden size rounded up to whole vectors:
 //

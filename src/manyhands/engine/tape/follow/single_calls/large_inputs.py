@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from manyhands._internal.draws import get_generator
-from manyhands._internal.plain_types import is_plain_type
+from manyhands._internal.tensor_trees import is_plain_type
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands._internal.torch_compat.kernels import builtin_linear
 from manyhands._internal.torch_compat.tensors import is_zero_tensor

@@ -7,13 +7,20 @@ from __future__ import annotations
 
 import collections
 import itertools
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from manyhands.engine.tape.ir import maps
-from manyhands.engine.tape.ir.instructions import Formula, Instruction, ProgramBuffer, View
-from manyhands.engine.tape.ir.shapes import is_at_most, is_multiple
-from manyhands.engine.tape.ir.sizes import get_hint
+from manyhands.engine.tape.ir.instructions import (
+    Formula,
+    Instruction,
+    PauseInstruction,
+    ProgramBuffer,
+    View,
+    list_forward,
+)
+from manyhands.engine.tape.ir.reasons import UnrecordableStep
+from manyhands.engine.tape.ir.sizes import get_hint, is_at_most, is_multiple
 from manyhands.engine.tape.lower.builder import Builder, require
 from manyhands.engine.tape.lower.dataflow import compact
 
@@ -189,3 +196,56 @@ def _round_to_rows(cut: _Cut, row: int) -> list[_Cut]:
         return []
     unit = row // cut.stride
     return [_Cut(row, cut.extent // unit, cut.start // unit, cut.size // unit, 0), _Cut(cut.stride, unit, 0, unit, 0)]
+
+
+def wait_for_flags(code: Sequence[Instruction], flags: Collection[ProgramBuffer]) -> list[Instruction]:
+    """Put each lowered instruction off until an observable one or a pause needs it. Those keep their order.
+
+    Whatever reads one of the ``flags`` gets its final values, wherever those are written.
+    """
+    forward = list_forward(code)
+    while isinstance(forward[-1], PauseInstruction):
+        forward.pop()
+    sources, order = _find_sources(forward, flags), dict[int, None]()
+    parts = list(itertools.accumulate((isinstance(x, PauseInstruction) for x in forward), initial=0))
+
+    def add_in_order(targets: Collection[int], part: int, waiting: Collection[int] = ()) -> None:
+        missing, unvisited = set[int](), list(targets)
+        while unvisited:
+            if (n := unvisited.pop()) not in missing and n not in order:
+                missing.add(n)
+                unvisited += sources[n]
+        for n in sorted(missing):
+            if parts[n] > part or n in waiting:
+                raise UnrecordableStep("a layer is needed before the mask of its rows")
+            if n not in order:
+                add_in_order(sources[n], part, {*waiting, n})
+                order[n] = None
+
+    for position, x in enumerate(forward):
+        if x.is_observable or not x.writes:
+            add_in_order([position], parts[position])
+    add_in_order(range(len(forward)), parts[-1])
+    return [*(forward[n] for n in order), *code[len(forward) :]]
+
+
+def _find_sources(code: Sequence[Instruction], flags: Collection[ProgramBuffer]) -> list[list[int]]:
+    """Return for each instruction the positions of those that have to run before it."""
+    final = {buffer: position for position, x in enumerate(code) for buffer in x.writes if buffer in flags}
+    writers: dict[ProgramBuffer, int] = {}
+    readers: dict[ProgramBuffer, list[int]] = collections.defaultdict(list)
+    sources, fixed = [], list[int]()
+    for position, x in enumerate(code):
+        own = [writers[buffer] for buffer in x.reads | x.writes if buffer in writers]
+        for buffer in x.reads - x.writes:
+            if buffer in final:
+                own.append(final[buffer])
+            else:
+                readers[buffer].append(position)
+        for buffer in x.writes:
+            own += readers.pop(buffer, ())
+            writers[buffer] = position
+        if x.is_observable or not x.writes:
+            own, fixed = own + fixed, [position]
+        sources.append(own)
+    return sources

@@ -18,9 +18,9 @@ import torch
 
 from manyhands.engine.operators.half_precision import FORMATS
 from manyhands.engine.tape.ir import maps
-from manyhands.engine.tape.ir.attention import AttentionCall
 from manyhands.engine.tape.ir.deferrable import get_name
 from manyhands.engine.tape.ir.instructions import (
+    AttentionCall,
     Formula,
     Instruction,
     ProgramBuffer,

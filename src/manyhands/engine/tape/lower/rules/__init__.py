@@ -15,8 +15,14 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from manyhands._internal.torch_compat.operators import operator_name, operator_namespace
-from manyhands.engine.tape.ir.attention import AttentionCall
-from manyhands.engine.tape.ir.instructions import Instruction, Kernel, TorchCall, UnsupportedOperator, View
+from manyhands.engine.tape.ir.instructions import (
+    AttentionCall,
+    Instruction,
+    Kernel,
+    TorchCall,
+    UnsupportedOperator,
+    View,
+)
 from manyhands.engine.tape.lower.builder import Builder, takes_arguments
 from manyhands.engine.tape.lower.rules import (
     attention,

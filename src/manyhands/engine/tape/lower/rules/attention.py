@@ -7,10 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from manyhands._internal.shortcuts import is_enabled
-from manyhands.engine.tape.ir.attention import AttentionCall
-from manyhands.engine.tape.ir.instructions import View
-from manyhands.engine.tape.ir.shapes import can_broadcast
-from manyhands.engine.tape.ir.sizes import get_hint, minimum
+from manyhands.engine.tape.ir.instructions import AttentionCall, View
+from manyhands.engine.tape.ir.sizes import can_broadcast, get_hint, minimum
 from manyhands.engine.tape.lower.builder import Builder, require, require_float32
 
 #: The tensors of ``Attention`` in ``kernels/attention.cpp``, in its order.

@@ -20,8 +20,7 @@ from manyhands.engine.operators.convolution import scheduling
 from manyhands.engine.operators.convolution.native import ConvSchedule, PassShape, encode_plan
 from manyhands.engine.operators.convolution.problem import ConvAxis, ConvPass, ConvProblem, PixelBox
 from manyhands.engine.tape.ir.instructions import TorchCall, UnsupportedOperator, View, get_channels_last_order
-from manyhands.engine.tape.ir.shapes import divide_evenly, divide_up, is_at_most, is_symbolic
-from manyhands.engine.tape.ir.sizes import get_hint, maximum, minimum
+from manyhands.engine.tape.ir.sizes import divide_evenly, divide_up, get_hint, is_at_most, is_symbolic, maximum, minimum
 from manyhands.engine.tape.lower.builder import MIN_PARALLEL_FLOPS, Builder, require
 from manyhands.engine.tape.lower.rules import patches
 from manyhands.engine.tape.lower.rules.patches import to_matrix

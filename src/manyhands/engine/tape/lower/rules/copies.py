@@ -10,8 +10,7 @@ from typing import Any, NamedTuple
 import torch
 
 from manyhands.engine.tape.ir.instructions import Formula, View
-from manyhands.engine.tape.ir.shapes import is_at_most
-from manyhands.engine.tape.ir.sizes import MIN_SYMBOL, Size, get_hint, maximum
+from manyhands.engine.tape.ir.sizes import MIN_SYMBOL, Size, get_hint, is_at_most, maximum
 from manyhands.engine.tape.lower.builder import Builder, require
 from manyhands.engine.tape.lower.rules.reductions import MAX_EXACT_COUNT
 

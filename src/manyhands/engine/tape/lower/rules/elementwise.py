@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from manyhands.engine.tape.ir.instructions import Formula, Operand, UnsupportedOperator, View
-from manyhands.engine.tape.ir.shapes import is_symbolic
+from manyhands.engine.tape.ir.sizes import is_symbolic
 from manyhands.engine.tape.lower.builder import Builder, require, takes_arguments
 
 #: A power with an integer exponent up to this one is a product.

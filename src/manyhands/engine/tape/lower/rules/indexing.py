@@ -11,8 +11,7 @@ from typing import Any
 import torch
 
 from manyhands.engine.tape.ir.instructions import Formula, UnsupportedOperator, View, get_buffers
-from manyhands.engine.tape.ir.shapes import can_broadcast, count_threads, is_at_most, is_same_shape
-from manyhands.engine.tape.ir.sizes import get_hint, minimum
+from manyhands.engine.tape.ir.sizes import can_broadcast, count_threads, get_hint, is_at_most, is_same_shape, minimum
 from manyhands.engine.tape.lower.builder import MIN_PARALLEL_ELEMENTS, Builder, require
 
 #: As in ``kernels/indexing.cpp``.

@@ -8,8 +8,7 @@ import torch
 
 from manyhands._internal.shortcuts import is_enabled
 from manyhands.engine.tape.ir.instructions import View
-from manyhands.engine.tape.ir.shapes import count_threads, is_same_shape
-from manyhands.engine.tape.ir.sizes import get_hint, minimum
+from manyhands.engine.tape.ir.sizes import count_threads, get_hint, is_same_shape, minimum
 from manyhands.engine.tape.lower.builder import MIN_PARALLEL_ELEMENTS, Builder, offer_memory, require
 from manyhands.engine.tape.lower.rules.reductions import NONE, SUM
 

@@ -17,8 +17,7 @@ import torch
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engine.tape.ir.instructions import Formula, Operand, UnsupportedOperator, View, get_channels_last_order
-from manyhands.engine.tape.ir.shapes import is_same_shape, round_up
-from manyhands.engine.tape.ir.sizes import get_hint
+from manyhands.engine.tape.ir.sizes import get_hint, is_same_shape, round_up
 from manyhands.engine.tape.lower.builder import Builder, require, require_float32
 from manyhands.engine.tape.lower.dataflow import Dataflow
 from manyhands.engine.tape.lower.rules.elementwise import ARITHMETIC, sqrt

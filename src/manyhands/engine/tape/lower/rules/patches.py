@@ -12,8 +12,7 @@ from collections.abc import Iterator
 from manyhands._internal.shortcuts import is_enabled
 from manyhands.engine.operators.convolution.problem import ConvAxis, ConvPass, ConvProblem
 from manyhands.engine.tape.ir.instructions import View, get_channels_last_order
-from manyhands.engine.tape.ir.shapes import is_symbolic
-from manyhands.engine.tape.ir.sizes import get_hint
+from manyhands.engine.tape.ir.sizes import get_hint, is_symbolic
 from manyhands.engine.tape.lower.builder import Builder
 from manyhands.engine.tape.lower.rules.products import emit_product
 

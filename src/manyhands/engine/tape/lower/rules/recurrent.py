@@ -15,8 +15,15 @@ from manyhands.engine.operators.recurrence.fused import FusedSweep, ThreadSplit,
 from manyhands.engine.operators.recurrence.stack import StackShape
 from manyhands.engine.tape.ir.instructions import Kernel, UnsupportedOperator, View
 from manyhands.engine.tape.ir.reasons import UnrecordableStep
-from manyhands.engine.tape.ir.shapes import count_threads, divide_up, is_same_shape, is_symbolic
-from manyhands.engine.tape.ir.sizes import get_hint, maximum, minimum
+from manyhands.engine.tape.ir.sizes import (
+    count_threads,
+    divide_up,
+    get_hint,
+    is_same_shape,
+    is_symbolic,
+    maximum,
+    minimum,
+)
 from manyhands.engine.tape.lower.builder import MIN_PARALLEL_FLOPS, Builder, require
 
 #: oneDNN's number for this kind of layer.

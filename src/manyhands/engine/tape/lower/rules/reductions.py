@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from manyhands.engine.tape.ir.instructions import Formula, Operand, View
-from manyhands.engine.tape.ir.shapes import is_at_most, is_same_shape
+from manyhands.engine.tape.ir.sizes import is_at_most, is_same_shape
 from manyhands.engine.tape.lower.builder import Builder, require
 from manyhands.engine.tape.lower.rules.elementwise import (
     absolute,

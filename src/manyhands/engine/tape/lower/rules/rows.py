@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from manyhands.engine.tape.ir.instructions import View
-from manyhands.engine.tape.ir.shapes import is_same_shape, round_up
+from manyhands.engine.tape.ir.sizes import is_same_shape, round_up
 from manyhands.engine.tape.lower.builder import Builder, offer_memory, require, require_float32
 
 #: A multiple of every build's vector width.

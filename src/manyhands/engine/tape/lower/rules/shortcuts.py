@@ -10,8 +10,7 @@ import torch
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engine.tape.ir.instructions import Formula, Instruction, TorchCall, UnsupportedOperator, View
-from manyhands.engine.tape.ir.shapes import is_symbolic
-from manyhands.engine.tape.ir.sizes import get_hint
+from manyhands.engine.tape.ir.sizes import get_hint, is_symbolic
 from manyhands.engine.tape.lower.builder import Builder, require
 from manyhands.engine.tape.lower.dataflow import Dataflow
 from manyhands.engine.tape.lower.rules.copies import SliceGradient, find_select_patch, find_slice_patch

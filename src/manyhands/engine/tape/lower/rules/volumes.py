@@ -13,7 +13,7 @@ import torch
 
 from manyhands.engine.operators.convolution.problem import ConvAxis
 from manyhands.engine.tape.ir.instructions import View
-from manyhands.engine.tape.ir.shapes import is_symbolic
+from manyhands.engine.tape.ir.sizes import is_symbolic
 from manyhands.engine.tape.lower.builder import Builder, require
 from manyhands.engine.tape.lower.exactness import Exactness
 from manyhands.engine.tape.lower.rules.convolution import (

@@ -33,7 +33,7 @@ from manyhands.engine.tape.ir.functions import PureFunction
 from manyhands.engine.tape.ir.instructions import ProgramBuffer, View, get_buffers
 from manyhands.engine.tape.ir.memory import copy_with_strides
 from manyhands.engine.tape.ir.reasons import Cause, Reason, match_step_errors
-from manyhands.engine.tape.ir.view_rows import is_small_block, plan_block_copy, plan_with_strides
+from manyhands.engine.tape.ir.tables import is_small_block, plan_block_copy, plan_with_strides
 from manyhands.engine.tape.replay import check, twins
 from manyhands.engine.tape.replay.check import draw_seed
 from manyhands.engine.tape.replay.outputs import SECOND_BACKWARD

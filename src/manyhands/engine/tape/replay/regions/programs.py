@@ -21,7 +21,7 @@ from manyhands.engine.tape.ir.instructions import (
     View,
     get_buffers,
 )
-from manyhands.engine.tape.ir.view_rows import plan_empty, plan_with_strides
+from manyhands.engine.tape.ir.tables import plan_empty, plan_with_strides
 from manyhands.engine.tape.lower.rules.products import allow_addend
 
 #: The tensor at whose first element each buffer begins.

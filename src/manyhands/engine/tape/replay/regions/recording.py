@@ -27,11 +27,10 @@ from manyhands.engine.tape.ir.instructions import (
 from manyhands.engine.tape.ir.memory import with_strides
 from manyhands.engine.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engine.tape.ir.sizes import get_hint
+from manyhands.engine.tape.match.symbols import Symbols
 from manyhands.engine.tape.match.tape import Tape
-from manyhands.engine.tape.match.variation import Symbols
 from manyhands.engine.tape.replay.check import draw_seed
-from manyhands.engine.tape.replay.code import RecordedCode
-from manyhands.engine.tape.replay.playback import Playback
+from manyhands.engine.tape.replay.playback import Playback, RecordedCode
 from manyhands.engine.tape.replay.regions.programs import BackwardProgram, ForwardProgram
 from manyhands.engine.tape.replay.regions.segments import GraphCutter, Partition
 

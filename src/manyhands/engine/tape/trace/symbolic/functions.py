@@ -6,6 +6,7 @@ nothing, and leaves the call to torch.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 from collections.abc import Callable, Sequence
@@ -15,7 +16,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat.operators import find_upsampling_operator
+from manyhands._internal.torch_compat.autograd import alias_with_history
+from manyhands._internal.torch_compat.operators import call_composite, find_upsampling_operator, override_operator
 from manyhands.engine.tape.lower.rules.recurrent import LSTM_MODE
 from manyhands.engine.tape.trace.symbolic.views import expect
 
@@ -155,3 +157,38 @@ REPLACEMENTS: dict[Any, Callable[..., Any]] = {
     torch.lstm_cell: _run_lstm_cell,
     torch.gru_cell: lambda x, h, *weights: _advance_gru(F.linear(x, *weights[::2]), h, *weights[1::2]),
 }
+
+
+# -- matmul ------------------------------------------------------------------------------------------------------------
+# Keeps the sizes of batched matrix products symbolic before torch 2.13, whose ``matmul`` reads them as integers.
+#
+# Torch's C++ calls that operator too, in ``linear`` and in attention, so it is replaced in the dispatcher. This
+# calls the same operators as ``_matmul_impl`` in torch's ``LinearAlgebra.cpp``.
+
+
+def _multiply(a: Tensor, b: Tensor) -> Any:
+    if max(a.ndim, b.ndim) < 3 or min(a.ndim, b.ndim) < 2:
+        return call_composite(torch.ops.aten.matmul.default, (a, b), {})
+    if b.ndim == 2 and (b.requires_grad or _has_even_rows(a)):
+        return _multiply_rows(a, b)
+    if a.ndim == 2 and a.requires_grad:
+        return _multiply_rows(b.mT, a.t()).mT.contiguous()
+    if a.ndim == b.ndim == 3 and bool(a.shape[0] == 1) != bool(b.shape[0] == 1):
+        return _multiply(a.squeeze(0), b) if a.shape[0] == 1 else _multiply(a, b.squeeze(0))
+    left, right = ([1] * (max(a.ndim, b.ndim) - x.ndim) + [*x.shape[:-2]] for x in (a, b))
+    batch = [m if n == 1 else n for n, m in zip(left, right, strict=True)]
+    a, b = (x.expand([*batch, *x.shape[-2:]]).reshape([math.prod(batch), *x.shape[-2:]]) for x in (a, b))
+    return alias_with_history(a.bmm(b), [*batch, a.shape[1], b.shape[2]])
+
+
+def _has_even_rows(x: Tensor) -> bool:
+    return all(x.stride(dim - 1) == x.stride(dim) * x.shape[dim] for dim in range(1, x.ndim - 1))
+
+
+def _multiply_rows(x: Tensor, matrix: Tensor) -> Tensor:
+    *rows, width = x.shape
+    return alias_with_history(x.reshape([math.prod(rows), width]).mm(matrix), [*rows, matrix.shape[1]])
+
+
+#: A context in which this thread's products keep their sizes.
+use_symbolic_matmul = override_operator("matmul", _multiply) if torch.__version__ < "2.13" else contextlib.nullcontext

@@ -19,12 +19,18 @@ from manyhands.engine.tape.ir.deferrable import get_name, is_view
 from manyhands.engine.tape.ir.instructions import TorchCall, View, flatten
 from manyhands.engine.tape.ir.memory import count_spanned_elements
 from manyhands.engine.tape.ir.reasons import Cause, UnrecordableStep, match_step_errors
-from manyhands.engine.tape.ir.shapes import is_symbolic
-from manyhands.engine.tape.ir.sizes import MIN_SYMBOL, Size, SizeSpace, decide_equal, find_last_symbol, get_hint
+from manyhands.engine.tape.ir.sizes import (
+    MIN_SYMBOL,
+    Size,
+    SizeSpace,
+    decide_equal,
+    find_last_symbol,
+    get_hint,
+    is_symbolic,
+)
 from manyhands.engine.tape.trace.recorder import DETACH, AtenRecorder, find_changed_arguments
 from manyhands.engine.tape.trace.symbolic import layers, shapes, views
-from manyhands.engine.tape.trace.symbolic.functions import REPLACEMENTS
-from manyhands.engine.tape.trace.symbolic.matmul import use_symbolic_matmul
+from manyhands.engine.tape.trace.symbolic.functions import REPLACEMENTS, use_symbolic_matmul
 from manyhands.engine.tape.trace.symbolic.nodes import SYMBOLIC_TYPES, from_torch, to_torch
 from manyhands.engine.tape.trace.symbolic.views import Shape, UnderivableShape, expect, match
 

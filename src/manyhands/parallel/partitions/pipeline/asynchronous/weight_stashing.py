@@ -26,8 +26,8 @@ from manyhands.parallel.partitions.pipeline.asynchronous.strategy import PipeDre
 from manyhands.parallel.partitions.pipeline.replica import PipelineReplica
 from manyhands.parallel.partitions.pipeline.scheduling.pipedream import StageVersions, compute_stage_versions
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
+from manyhands.parallel.replica.flat_model import StorageTracker
 from manyhands.parallel.replica.updates.slice_update import ParameterSpan, view_as_parameter
-from manyhands.parallel.replica.views import StorageTracker
 
 
 class VersionRecord(NamedTuple):

@@ -41,8 +41,7 @@ from manyhands._internal.torch_compat.operators import (
 )
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
-from manyhands.parallel.partitions.common.inspection import get_path_prefixes
-from manyhands.parallel.partitions.common.shapes_only import VALUE_READS, allow_meta_parameters
+from manyhands.parallel.partitions.common.inspection import VALUE_READS, allow_meta_parameters, get_path_prefixes
 from manyhands.parallel.partitions.pipeline.splitting.transcript import (
     ForwardEvent,
     ForwardFollower,

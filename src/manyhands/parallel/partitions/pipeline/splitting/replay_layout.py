@@ -18,9 +18,8 @@ from torch import nn
 from manyhands.engine.operators.operator import Operator
 from manyhands.errors import BadInput, UnknownName
 from manyhands.parallel.partitions.common.inspection import get_path_prefixes
-from manyhands.parallel.partitions.pipeline.splitting.balance import balance_stages
 from manyhands.parallel.partitions.pipeline.splitting.data_flow import FLOPS_PER_ELEMENT, DataFlow, record_data_flow
-from manyhands.parallel.partitions.pipeline.splitting.stages import check_split_order
+from manyhands.parallel.partitions.pipeline.splitting.stages import balance_stages, check_split_order
 from manyhands.parallel.partitions.pipeline.splitting.transcript import StructureCodec, ValueKey
 
 _LISTS = (nn.ModuleList, nn.Sequential)

@@ -23,10 +23,8 @@ from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.modules import backward_hooks, forward_hooks, forward_pre_hooks, own_children
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput, UnknownName
-from manyhands.parallel.partitions.common.inspection import get_parameter_names
-from manyhands.parallel.partitions.pipeline.splitting.balance import balance_stages
-from manyhands.parallel.partitions.pipeline.splitting.stages import PipelineStages, check_split_order
-from manyhands.parallel.partitions.pipeline.state_guard import find_cuda_devices
+from manyhands.parallel.partitions.common.inspection import find_cuda_devices, get_parameter_names
+from manyhands.parallel.partitions.pipeline.splitting.stages import PipelineStages, balance_stages, check_split_order
 
 _TIMING_REPEATS = 3  # timings of each part, of which the fastest is used
 _MAX_SHARE = 1.5  # of an even split

@@ -1,1 +1,0 @@
-"""Training on a GPU without waiting for it in every step."""
