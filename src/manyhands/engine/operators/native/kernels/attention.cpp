@@ -22,7 +22,7 @@ struct Heads {
     StridedMatrix matrix(Int b, Int h, Int i = 0) const { return {at(b, h, i), row, 1}; }
 };
 
-// The instruction's words; `ir/instructions.py` says what they mean. `log_sum`, `inverse_sum` and `live` have no features.
+// The instruction's words; `AttentionCall` says what they mean. `log_sum`, `inverse_sum` and `live` have no features.
 struct Attention {
     Int batch, heads, key_heads, queries, keys, features, is_causal, is_safe, fills, skips_zeros;
     Int gradient_heads;  // of `dk` and `dvalue`: `key_heads`, or `heads` if the caller adds up those that share keys
