@@ -30,7 +30,7 @@ def test_arithmetic_keeps_the_size_in_and_out_of_place():
     x = zeros(7, torch.float32)
     assert x.add_(x, alpha=2) is x
     assert x.addcdiv_(x, x) is x
-    for y in (x - x, 2 * x, x.sqrt(), torch.add(x, x), torch.zeros(7).sub(x)):
+    for y in (x - x, 2 * x, x.sqrt(), x.clamp(min=0), torch.add(x, x), torch.zeros(7).sub(x)):
         assert isinstance(y, SizeOnlyTensor)
         assert y is not x
         assert sizes(y) == sizes(x)

@@ -153,7 +153,7 @@ class SizeOnlyTensor:
         """Return a new tensor of the same size."""
         return SizeOnlyTensor(self.shape, self.dtype)
 
-    def _like(self, *_: Any) -> SizeOnlyTensor:
+    def _like(self, *_: Any, **__: Any) -> SizeOnlyTensor:
         return SizeOnlyTensor(self.shape, self.dtype)
 
     def _itself(self, *_: Any, **__: Any) -> SizeOnlyTensor:
