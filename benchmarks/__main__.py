@@ -26,7 +26,6 @@ COMMANDS = {
     "trainings": "engine.trainings --candidates plain,tuned,ours",
     "applications": "engine.applications --record-modes",
     "half_precision": "engine.half_precision",
-    "fine_tunings": "engine.trainings --fine-tunings --candidates plain,ours",
     **{
         f"{group.replace('-', '_')}_{name}": f"engine.trainings --{group} --held-to {name} --candidates plain,ours"
         for group, name in HELD_GROUPS

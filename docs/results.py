@@ -313,7 +313,6 @@ TABLES: dict[str, Callable[[], str]] = {
     "compiled": partial(
         make_table, "compiled", "program", compare("`python`", "`manyhands accelerate`") | REPLAYS, is_sorted=False
     ),
-    "fine-tunings": partial(make_table, "fine_tunings", "training", LONG_TRAININGS),
     "fine-tunings with AVX2": partial(make_table, "fine_tunings_avx2", "training", LONG_TRAININGS),
     "fine-tunings without padding": partial(make_table, "unpadded_avx2", "training", LONG_TRAININGS),
     "image models with AVX2": partial(make_table, "image_models_avx2", "model", LONG_TRAININGS),
