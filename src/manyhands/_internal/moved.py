@@ -3,6 +3,7 @@
 An old path gives the very same module or object as the new one, and imports it on first use.
 """
 
+import functools
 import importlib
 import importlib.util
 import os
@@ -16,8 +17,8 @@ from typing import Any
 
 def _read_table() -> dict[str, str]:
     with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="utf-8") as file:
-        pairs = [line.split() for line in file if line.strip() and not line.startswith("#")]
-    return {f"manyhands.{old}": f"manyhands.{new}" for old, new in pairs}
+        paths = ["manyhands." + path for path in re.sub("#.*", "", file.read()).split()]
+    return dict(zip(paths[::2], paths[1::2], strict=True))
 
 
 #: Old path → new path.
@@ -30,10 +31,11 @@ class MovedFinder:
     def __init__(self, table: Mapping[str, str]) -> None:
         self._modules = {old: new for old, new in table.items() if ":" not in old}
         self._names: dict[str, dict[str, str]] = {}
+        resolve = functools.cache(self.resolve)  # many lines have the same module
         for old, new in table.items():
             # A moved module is also an attribute that has left its package.
             module, _, name = old.rpartition(":" if ":" in old else ".")
-            self._names.setdefault(self.resolve(module), {})[name] = new
+            self._names.setdefault(resolve(module), {})[name] = new
 
     def install(self) -> None:
         """Add this finder to `sys.meta_path`, so that old import paths are redirected from now on."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from manyhands.cli import hosts
 from manyhands.cli.arguments import torchrun_flags
@@ -38,8 +38,9 @@ Exit status: 0 done, 1 the run failed, 2 bad input found before any work, 130 in
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Parse the command and its options; raises `BadInput`, with the nearest known name for an unknown one."""
-    parser, commands = build_parsers()
     command = next((a for a in arguments if not a.startswith("-")), None)
+    completes = any(a.startswith("--completion") for a in arguments)
+    parser, commands = build_parsers(COMMANDS if completes else [command])
     is_shell_name = command is not None and "--completion" in arguments[: arguments.index(command)]
     if command is not None and command not in commands and not is_shell_name:
         reject_script_as_command(arguments[arguments.index(command) :])
@@ -65,8 +66,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     return args
 
 
-def build_parsers() -> tuple[Parser, dict[str, Parser]]:
-    """Build the parser of the whole command line, and that of each command."""
+def build_parsers(needed: Container[str | None] = COMMANDS) -> tuple[Parser, dict[str, Parser]]:
+    """Build the parser of the whole command line, and that of each command; only the ``needed`` get their options."""
     listing = format_commands({title: {c.name: c.summary for c in group} for title, group in COMMAND_GROUPS.items()})
     parser = Parser(prog="manyhands", usage="%(prog)s COMMAND [options]", description=f"{PURPOSE}\n\n{listing}")
     parser.epilog = f"manyhands COMMAND --help shows an example and the options.\n{EPILOG.splitlines()[-1]}"
@@ -85,6 +86,8 @@ def build_parsers() -> tuple[Parser, dict[str, Parser]]:
         example = f"manyhands {name} {command.example}".rstrip()
         description = f"{command.summary[0].upper()}{command.summary[1:]}. For example:\n\n    {example}"
         command_parsers[name] = commands.add_parser(name, help=command.summary, description=description, epilog=EPILOG)
+        if name not in needed:
+            continue
         command.module.add_options(command_parsers[name])
         if name in hosts.COMMANDS_WITH_HOSTS:
             hosts.add_options(command_parsers[name], may_detach=name in ("run", "train"))
