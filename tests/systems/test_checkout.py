@@ -23,6 +23,15 @@ def test_the_tests_of_the_lower_bounds_exist():
         assert f"def {name}" in (lowest.ROOT / file).read_text()
 
 
+def test_the_tests_of_a_wheel_exist_and_need_no_source_of_the_native_library():
+    arguments = (lowest.ROOT / "tests/systems/wheel_tests.txt").read_text().splitlines()
+    paths = [lowest.ROOT / line for line in arguments if line.startswith("tests/")]
+    ignored = {lowest.ROOT / line.removeprefix("--ignore=") for line in arguments if line.startswith("--ignore=")}
+    assert all(path.exists() for path in paths)
+    texts = {file: file.read_text(encoding="utf-8") for path in paths for file in path.rglob("test_*.py")}
+    assert {file for file, text in texts.items() if "\nfrom manyhands.engine.operators.native " in text} == ignored
+
+
 def test_every_dependency_is_imported():
     source = "\n".join(path.read_text() for path in (lowest.ROOT / "src").rglob("*.py"))
     imported = set(re.findall(r"^ *(?:from|import) (?:torch\.utils\.)?(\w+)", source, re.MULTILINE))
