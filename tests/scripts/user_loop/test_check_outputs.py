@@ -7,6 +7,7 @@ import pytest
 
 from manyhands.scripts.user_loop.check import recorder
 from manyhands.scripts.user_loop.check.output_comparison import compare_outputs
+from manyhands.scripts.user_loop.check.runner import CheckRunner
 from tests.scripts.user_loop.test_check import check
 
 #: An epoch has eight steps.
@@ -124,6 +125,22 @@ def test_right_outputs_raise_no_alarm(check_ending, name):
 def test_a_script_that_fails_later_or_takes_long_is_checked_past_its_first_epoch(check_ending, rest):
     verdict = check_ending(f"import {recorder.__name__} as e; e.MAX_ENDING_S = 2; {rest}")
     assert (verdict.finding, verdict.steps, verdict.uncovered[0]) == (None, 9, "what the script does after step 9")
+
+
+@pytest.mark.slow
+def test_a_run_that_is_ended_while_it_saves_weights_leaves_no_torn_file_to_the_workers(check_ending, monkeypatch):
+    def run_workers(runner):
+        raise LookupError([path.stat().st_size for path in (runner.scratch / "weights").iterdir()])
+
+    monkeypatch.setattr(CheckRunner, "run_workers", run_workers)
+    stall = "lambda path, _: (path.touch(), __import__('threading').Event().wait())"
+    with pytest.raises(LookupError) as stopped:
+        check_ending(
+            f"import {recorder.__name__} as e; e.MAX_ENDING_S = 2; epoch and setattr(e.Path, 'write_bytes', {stall})"
+        )
+    sizes_B = stopped.value.args[0]
+    assert len(sizes_B) >= 9
+    assert min(sizes_B) == max(sizes_B) > 0
 
 
 @pytest.mark.slow

@@ -294,7 +294,9 @@ class UpdateRecorder(StepListener):
         if self._settings.leads:
             whole = self._gather(parameters)
             if self._rank == 0:
-                path.write_bytes(encode({name: x.detach() for name, x in whole.items()}))
+                partial = path.parent.with_suffix(".part")  # a run whose time is over is killed at any moment
+                partial.write_bytes(encode({name: x.detach() for name, x in whole.items()}))
+                partial.replace(path)
         elif path.exists():
             saved = {name: self._perturb(x) for name, x in decode(path.read_bytes()).items() if name in parameters}
             if self._is_split:
