@@ -37,6 +37,7 @@ from tests.training.test_sample_mixing import Call, X, Y, normalize
 ALONE = [(1, cores) for cores in CORES]
 TWO = [(2, max(1, cores // 2)) for cores in CORES]
 UP_TO_TWO = [(1, 1), *TWO[1:]]
+UP_TO_FOUR = [(1, 1), (4, 1), (3, 2), (4, 4), (4, 32), (2, 1), (4, 2)]
 NORMALIZED = {"model": "cnn(batch_norm=True)", "data": "digits"}
 SCRIPT = """
 import sys, torch, manyhands as mh
@@ -265,6 +266,7 @@ def test_the_manuals_commands_learn_the_same_on_each_machine(data, tmp_path, mon
     from tests.api.trained import files
 
     monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
+    monkeypatch.setattr("manyhands.api.tasks.held_out.MAX_TINY_PRODUCTS", 0)  # a tiny table gets one worker anywhere
     chats = [[{"role": "user", "content": x["prompt"]}, {"role": "assistant", "content": "w20"}] for x in files.PAIRS]
     files.write_csv(Path("customers.csv"), ["tenure", "Churn"], [(i % 50, "AB"[i % 50 < 20]) for i in range(80)])
     files.write_csv(Path("reviews.csv"), ["text", "label"], zip(files.TEXTS, files.LABELS, strict=True))
@@ -285,6 +287,6 @@ def test_the_manuals_commands_learn_the_same_on_each_machine(data, tmp_path, mon
         return json.loads(capfd.readouterr().out) | tomllib.loads((out / "plan.toml").read_text())["plan"]
 
     runs = on_each_machine(train)
-    assert [(x["workers"], x["threads"]) for x in runs] == (UP_TO_TWO if data == "customers.csv" else ALONE)
+    assert [(x["workers"], x["threads"]) for x in runs] == (UP_TO_FOUR if data == "customers.csv" else ALONE)
     # Only rounding differs, which Adam amplifies where a gradient is near zero.
     assert [x["train_loss"] for x in runs] == pytest.approx([runs[0]["train_loss"]] * len(MACHINES), rel=1e-2)
