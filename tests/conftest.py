@@ -37,6 +37,9 @@ WORKERS_IMPORT = (
 # A shell starts background jobs with Ctrl-C ignored, and what a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+# The same holds for a hangup under nohup. A handler keeps this process alive, and is not inherited.
+if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 # The same examples on every run, and no limit on one example's time: the machine may be busy.
 settings.register_profile("manyhands", derandomize=True, deadline=None)
