@@ -10,10 +10,9 @@ from manyhands.engine.operators.bindings import kernels, library
 OTHER_BUILDS = {"16 wide": ("-DW=16",), "portable": ("-mno-avx", "-mno-avx2", "-mno-fma", "-mno-f16c")}
 SLOW = (pytest.mark.slow, pytest.mark.timeout(600))
 BUILDS = ["own", *(pytest.param(name, marks=SLOW) for name in OTHER_BUILDS)]
-PRODUCT_SOURCES = (
-    *(f"matmul/{x}.cpp" for x in ("instructions", "packed", "product", "matrix_unit")),
-    "runtime/program.cpp",
-)
+PRODUCT_SOURCES = tuple(f"matmul/{x}.cpp" for x in ("instructions", "packed", "product", "matrix_unit"))
+#: Every kernel with threads needs the scheduler.
+RUNTIME_SOURCES = "runtime/abi.cpp", "runtime/program.cpp"
 
 
 @contextlib.contextmanager
@@ -29,7 +28,7 @@ def use_build(name, config, *patterns):
 
     if library.get_instruction_set() == "neon" or build.compiler() is None:
         pytest.skip("needs a compiler for x86-64")
-    sources = [path for path in build.sources() if any(map(path.match, ("runtime/abi.cpp", *patterns)))]
+    sources = [path for path in build.sources() if any(map(path.match, (*RUNTIME_SOURCES, *patterns)))]
     folder = config.cache.mkdir(f"{sources[0].parent.name}-{sources[0].stem}-{name}")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(build, "sources", lambda: sources)

@@ -137,7 +137,7 @@ def test_inputs_may_have_more_than_two_to_the_31_numbers(name):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("build", OTHER_BUILDS)
 def test_the_source_for_other_processors_gives_torchs_results(build, pytestconfig):
-    with use_build(build, pytestconfig, "runtime/program.cpp", "conv/*.cpp"):
+    with use_build(build, pytestconfig, "conv/*.cpp"):
         for name in ("direct", "implicit_gemm", "depthwise", "winograd2", "winograd4"):
             check_odd_sizes(name, 25)
         for stride, layout in itertools.product((1, 2), FORMATS):
