@@ -26,6 +26,7 @@ def run_loops(*words):
 
 @pytest.mark.wide
 @pytest.mark.timeout(3600)
+@pytest.mark.skipif(sys.platform == "win32", reason="torch's default group would not stay on loopback")
 @pytest.mark.parametrize(
     "words",
     [["30", "--without", "compile=handed over"], pytest.param(["3000"], marks=pytest.mark.slow)],
