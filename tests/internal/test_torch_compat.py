@@ -1101,7 +1101,6 @@ from manyhands._internal.torch_compat import compiler as compat
 from manyhands.engine.tape.ir.sizes import SizeSpace
 from manyhands.engine.tape.trace.symbolic import SymbolicRecorder
 from manyhands.engine.tape.defer import placeholders
-from tests.torch_versions import needs_torchscript
 
 hidden = compat.disable_compiler_lazily(abs)
 with compat.adding_groups_without_compiler():
