@@ -231,16 +231,17 @@ def assert_near(gradients, expected):
 @given(problems())
 def test_loss_and_gradients_are_those_of_float64_up_to_rounding(problem):
     total, expected = problem.expected()
-    # Where a few samples' gradients cancel, as behind a single channel, torch's float32 misses the bound just as often.
-    assume(all(error <= bound / 4 for error, bound in iter_errors(problem.expected(torch.float32)[1], expected)))
+    by_torch = problem.expected(torch.float32)[1]
     chain = problem.chain()
     loss = problem.step(chain)
     found = problem.gradients()
     assert loss == pytest.approx(total, rel=1e-5)
-    assert_near(found, expected)
     assert problem.step(chain) == loss
     assert same(problem.gradients(), found), "a second step gives other bits"
     assert problem.evaluate(chain) == pytest.approx(total, rel=1e-5)
+    # Where a few samples' gradients cancel, as behind a single channel, torch's float32 misses the bound just as often.
+    assume(all(error <= bound / 4 for error, bound in iter_errors(by_torch, expected)))
+    assert_near(found, expected)
 
 
 def same(a, b):

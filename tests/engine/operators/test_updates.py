@@ -37,9 +37,9 @@ def native(optimizer, vectors):
     """The rule of ``optimizer`` and its native form."""
     rule = find_local_rule(optimizer)
     form = updates.choose_fastest_update(rule.apply, vectors)
-    if form is rule.apply and sys.platform == "win32":
-        pytest.skip("torch's build for Windows rounds the last elements of a tensor unlike the others")
     if form is rule.apply:
+        if sys.platform == "win32":
+            pytest.skip("torch's build for Windows rounds the last elements of a tensor unlike the others")
         assert library.load() is None, "on this processor torch rounds otherwise than the library"
         pytest.skip(library.explain_missing())
     return rule, form

@@ -294,7 +294,8 @@ class UpdateRecorder(StepListener):
         if self._settings.leads:
             whole = self._gather(parameters)
             if self._rank == 0:
-                partial = path.parent.with_suffix(".part")  # a run whose time is over is killed at any moment
+                # This run may be killed at any moment. `atomic_path` would leave its file in the folder that is sent.
+                partial = path.parent.with_suffix(".part")
                 partial.write_bytes(encode({name: x.detach() for name, x in whole.items()}))
                 partial.replace(path)
         elif path.exists():
