@@ -3,7 +3,8 @@
     python -m benchmarks --quick                     a smoke test of each
     python -m benchmarks --store steps collectives   measure these again, and rewrite docs/results.md
 
-A name may also be a folder. Each benchmark is a module with options of its own, such as `benchmarks.engine.steps`.
+A name may also be a folder, or `headline`.
+Each benchmark is a module with options of its own, such as `benchmarks.engine.steps`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ HELD_GROUPS = ("fine-tunings", "avx2"), ("unpadded", "avx2"), ("image-models", "
 #: Each stored result, and its module below `benchmarks` with its options.
 COMMANDS = {
     "trainings": "engine.trainings --candidates plain,tuned,ours",
-    "applications": "engine.applications --record-modes",
+    "applications": "engine.applications",
     "half_precision": "engine.half_precision",
     **{
         f"{group.replace('-', '_')}_{name}": f"engine.trainings --{group} --held-to {name} --candidates plain,ours"
@@ -50,6 +51,8 @@ COMMANDS = {
     "script_workers": "commands.workers",
     "reading": "commands.user_files --rows 1000000",
 }
+#: The results behind the manual's first table, which have to come from one commit and one machine.
+HEADLINE = "applications", "trainings", "cores", "ddp_steps", "ddp_adapters"
 #: These take their programs from the file that a variable names, and are left out without it.
 PROGRAM_FILES = {
     "programs": "MANYHANDS_PROGRAMS",
@@ -93,6 +96,8 @@ def main() -> int:
             module = "commands.sweeps" if name == "sweeps" else "engine.programs"
             commands[name] = [module, os.path.abspath(os.environ[variable]), *["--record-modes"] * (name == "programs")]
     labels = {name: {name, command[0].partition(".")[0]} for name, command in commands.items()}
+    for name in HEADLINE:
+        labels[name].add("headline")
     if unknown := set(options.names).difference(*labels.values()):
         parser.error(f"unknown, or without its file of programs: {', '.join(sorted(unknown))}")
     if options.store and subprocess.call(["git", "diff", "--quiet", "HEAD", "--", "src"], cwd=ROOT):

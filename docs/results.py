@@ -199,6 +199,48 @@ def make_validations(*names: str) -> str:
     return format_claims([(claim, x["result"], result) for result in results for claim, x in result["figures"].items()])
 
 
+# -- the headline figures ----------------------------------------------------------------------------------------------
+
+#: What is timed, its rival, the stored result, and a quantity or a function of a row.
+HEADLINES: tuple[tuple[str, str, str, Any], ...] = (
+    ("[sixteen libraries](#applications), the training call", "plain PyTorch", "applications", SPEEDUP),
+    ("[thirteen scripts of our own](#whole-trainings), the training", "plain PyTorch", "trainings", SPEEDUP),
+    ("the same", "PyTorch with a fused optimizer and our malloc settings", "trainings", "best rival / ours"),
+    ("the same from the command to its exit", "plain PyTorch", "trainings", f"whole command, {SPEEDUP}"),
+    ("a step of [five models](#more-cores) on two cores", "manyhands on one core", "cores", divide("ours 1", "ours 2")),
+    ("the same while another program occupies one core", "manyhands on one thread", "cores", "busy"),
+    (
+        "a step of [four DDP scripts](#ddp-scripts-on-two-hosts) on two hosts at 1 Gbit/s",
+        "torchrun on the same hosts",
+        "ddp_steps",
+        "torchrun / ours",
+    ),
+    ("the same", "manyhands on one host", "ddp_steps", "one host / ours"),
+    (
+        "a step of [an encoder with adapters](#ddp-scripts-on-two-hosts) on two hosts at 100 Mbit/s",
+        "manyhands on one host",
+        "ddp_adapters",
+        "one host / ours",
+    ),
+)
+
+
+def make_headlines() -> str:
+    """Format the mean and the extremes of each of the `HEADLINES`, which must share their commit and processor."""
+    rows, origins = [], set()
+    for subject, rival, name, quantity in HEADLINES:
+        result = load(name)
+        origins.add(f"at commit {result['commit']}, on {result['cores']} cores: {result['processor']}")
+        cases = [figures for title, figures in result["figures"].items() if MEAN not in title]
+        gains = [quantity(x) if callable(quantity) else get_median(x[quantity]) for x in cases]
+        extremes = [format_ratio(pick(gains)) if len(gains) > 1 else "" for pick in (min, max)]
+        rows.append([subject, rival, f"**{format_ratio(statistics.geometric_mean(gains))}**", *extremes])
+    if len(origins) > 1:
+        raise SystemExit(f"The headline figures have several origins: {'; '.join(sorted(origins))}. Store `headline`.")
+    table = format_table(["what is timed", "against", "speed-up", "lowest", "highest"], rows)
+    return f"{table}\n\nGeometric means, all measured {origins.pop()}."
+
+
 RATIO, TIME, PLAIN = format_ratio, format_time, with_unit("")
 REPLAYS = {"steps replayed": ("replayed", format_share), "peak memory, ours / plain": (MEMORY, RATIO)}
 MODES = {"against `always` or `never`": (compare_modes, RATIO)}
@@ -284,6 +326,7 @@ HOSTS = (
 )
 
 TABLES: dict[str, Callable[[], str]] = {
+    "headline": make_headlines,
     "programs": partial(
         make_table, "programs", "program", compare("`python`", "`manyhands accelerate`") | MODES | REPLAYS
     ),
@@ -293,7 +336,7 @@ TABLES: dict[str, Callable[[], str]] = {
         make_table,
         "applications",
         "library, training",
-        compare("plain", "accelerated") | MODES | REPLAYS | {"arithmetic in programs": ("in programs", format_share)},
+        compare("plain", "accelerated") | REPLAYS | {"arithmetic in programs": ("in programs", format_share)},
     ),
     "ported": partial(
         make_table,
