@@ -10,6 +10,7 @@ Each benchmark is a module with options of its own, such as `benchmarks.engine.s
 from __future__ import annotations
 
 import argparse
+import importlib.util
 import json
 import os
 import subprocess
@@ -82,6 +83,15 @@ def run_benchmark(name: str, command: list[str], *, stores: bool) -> bool:
     return not status
 
 
+def check_source() -> str:
+    """Return what to do if the manyhands that would be measured is not that of this clone's commit."""
+    spec = importlib.util.find_spec("manyhands")
+    if not (spec and spec.origin and Path(spec.origin).resolve().is_relative_to(ROOT / "src")):
+        return f"install this clone first: {sys.executable} -m pip install -e {ROOT}"
+    is_changed = subprocess.call(["git", "diff", "--quiet", "HEAD", "--", "src"], cwd=ROOT)
+    return "commit the changes of src first" if is_changed else ""
+
+
 def main() -> int:
     """Run what is named; return 1 if a benchmark has failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -100,8 +110,8 @@ def main() -> int:
         labels[name].add("headline")
     if unknown := set(options.names).difference(*labels.values()):
         parser.error(f"unknown, or without its file of programs: {', '.join(sorted(unknown))}")
-    if options.store and subprocess.call(["git", "diff", "--quiet", "HEAD", "--", "src"], cwd=ROOT):
-        parser.error("a stored result names its commit, so commit the changes of src first")
+    if options.store and (cure := check_source()):
+        parser.error(f"a stored result names this clone's commit, so {cure}")
     failed = []
     for name in (name for name in commands if not options.names or labels[name] & set(options.names)):
         print(f"\n== {name}", flush=True)

@@ -28,6 +28,15 @@ for name in sys.argv[1:]:
 """
 
 
+def test_nothing_is_stored_under_this_commit_if_another_manyhands_is_installed(tmp_path, monkeypatch):
+    (tmp_path / "manyhands").mkdir()
+    (tmp_path / "manyhands" / "__init__.py").touch()
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    done = run("__main__", "--store", "startup", timeout_s=60)
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "install this clone first" in done.stderr
+
+
 @pytest.mark.wide
 def test_every_benchmark_and_validation_can_be_imported():
     paths = [
