@@ -4,6 +4,7 @@ Beside each time stands an estimate by `benchmarks.engine.traces`, which also ex
 PyTorch's needs Linux and a C compiler.
 
 Last, a loop occupies one of two cores, and four threads share one core. Each figure is a mean, since stalls count.
+The numbers of threads take turns; PyTorch, the engine and the estimates run one after the other.
 
     python -m benchmarks.engine.cores [--quick] [--json FILE] [--models NAME,…] [--out FOLDER]
 """
@@ -24,6 +25,7 @@ import timeit
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
@@ -35,6 +37,8 @@ from benchmarks.models.families import ADAM, FAMILIES, SGD, Family, draw_labeled
 from benchmarks.models.image_networks import resnet
 from manyhands._internal.host import cpus, placement
 from manyhands.engine.operators.bindings import library
+
+Result = TypeVar("Result")
 
 
 def build_perceptron() -> nn.Module:
@@ -64,7 +68,11 @@ MODELS = {
 ESTIMATED_CORES = 16
 #: A laptop's performance and efficiency cores.
 UNEQUAL_SPEEDS = [1.0] * 6 + [0.4] * 8
-WARM_UP_STEPS, MIN_STEPS, TIMED_S = 4, 4, 1.0
+KINDS = "plain", "ours"
+WARM_UP_STEPS, MIN_TRACED_STEPS, TRACED_S = 4, 4, 1.0
+#: In a round, each number of threads has two turns. A machine's speed can change by half within seconds.
+ROUNDS, TURN_S = 4, 0.5
+TRACING = {"OMP_WAIT_POLICY": "passive", "MKL_DYNAMIC": "false"}
 #: It ends with its parent.
 BUSY_LOOP = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(10**5))"
 
@@ -84,47 +92,57 @@ def make_step(family: Family) -> Callable[[], None]:
     return step
 
 
-def run_cell(model: str, kind: str, speeds: Sequence[float]) -> list[float]:
-    """Return a step's seconds in this process, with a thread for each of the ``speeds``; of an estimate, also those of
-    its phases. Steps that torch repeats as a check become rare, and do not count.
-    """
-    tracer = None
-    if kind == "estimate":
+def repeat(measure_step: Callable[[], Result], handle: Any, seconds: float, least: int) -> list[Result]:
+    """Measure steps for some seconds. Steps that torch repeats as a check become rare, and do not count."""
+
+    def count_checks() -> int:
+        return handle._follower.statistics.checks if handle else 0
+
+    results, began_s = [], time.perf_counter()
+    while len(results) < least or time.perf_counter() - began_s < seconds:
+        checks, result = count_checks(), measure_step()
+        results += [result] * (checks == count_checks())
+    return results
+
+
+def time_in_turns(model: str, kind: str, counts: Sequence[int]) -> list[float]:
+    """Return the seconds of a step in this process, for each number of threads. The numbers take turns."""
+    steps, times_s = {}, {count: [] for count in counts}
+    with contextlib.nullcontext() if kind == "plain" else mh.accelerate() as handle:
+        for count in counts:
+            torch.set_num_threads(count)
+            steps[count] = make_step(MODELS[model])
+            timeit.timeit(steps[count], number=WARM_UP_STEPS if handle else 2)
+        for count in [*counts, *reversed(counts)] * (ROUNDS if handle and len(counts) > 1 else 1):
+            torch.set_num_threads(count)
+            times_s[count] += repeat(partial(timeit.timeit, steps[count], number=1), handle, TURN_S, 2)
+    return [statistics.fmean(times_s[count]) for count in counts]
+
+
+def estimate(model: str, kind: str, speeds: Sequence[float]) -> tuple[float, float]:
+    """Return the estimated seconds of a step and of its phases, with a thread for each of the ``speeds``."""
+    if kind == "ours":
         cpus.describe_machine = lambda pid=0: cpus.Machine(tuple(speeds))
         cpus.count_tasks.cache_clear()
         tracer = Tracer(library.load(), "mh_trace_tasks")
-    elif kind == "plain estimate":
+    else:
         tracer = Tracer(ctypes.CDLL(os.environ["LD_PRELOAD"]), "trace_regions", has_threads=True)
     torch.set_num_threads(len(speeds))
-    with contextlib.nullcontext() if kind.startswith("plain") else mh.accelerate() as handle:
-        step, results = make_step(MODELS[model]), []
-
-        def count_checks() -> int:
-            return handle._follower.statistics.checks if handle else 0
-
-        timeit.timeit(step, number=WARM_UP_STEPS if handle else 2)
-        began_s = time.perf_counter()
-        while len(results) < MIN_STEPS or time.perf_counter() - began_s < TIMED_S:
-            checks = count_checks()
-            result = tracer.take(step) if tracer else (timeit.timeit(step, number=1), None)
-            results += [result] * (checks == count_checks())
-    if tracer is None:
-        return [statistics.fmean(step_s for step_s, _ in results)]
-    trace = tracer.combine(results)
-    return [trace.serial_s + (phases_s := trace.lay_out(speeds)), phases_s]
+    with contextlib.nullcontext() if kind == "plain" else mh.accelerate() as handle:
+        timeit.timeit(step := make_step(MODELS[model]), number=WARM_UP_STEPS if handle else 2)
+        trace = tracer.combine(repeat(partial(tracer.take, step), handle, TRACED_S, MIN_TRACED_STEPS))
+    return trace.serial_s + (phases_s := trace.lay_out(speeds)), phases_s
 
 
-def measure(
-    model: str, cells: Sequence[tuple[str, Sequence[float]]], allowed: Sequence[int] = (), preload: Path | None = None
-) -> list[list[float]]:
-    """Return `run_cell` for each kind and its speeds, from one new process that may be bound to some CPUs."""
-    words = sys.executable, "-m", "benchmarks.engine.cores", "--cells", json.dumps([[model, *x] for x in cells])
-    is_traced = "estimate" in cells[0][0]
-    variables = os.environ | ({"OMP_WAIT_POLICY": "passive", "MKL_DYNAMIC": "false"} if is_traced else {})
-    variables |= {"LD_PRELOAD": str(preload)} if preload else {}
+def run_jobs(jobs: Sequence[Sequence[Any]], allowed: Sequence[int] = (), **variables: str) -> list[list[float]]:
+    """Return the results of some `JOBS`, each a name and its arguments, from one new process on the allowed CPUs."""
+    words = sys.executable, "-m", "benchmarks.engine.cores", "--jobs", json.dumps(jobs)
     bind = partial(os.sched_setaffinity, 0, allowed) if allowed else None
-    output = subprocess.check_output(words, cwd=ROOT, env=variables, preexec_fn=bind, timeout=600)
+    output = subprocess.check_output(words, cwd=ROOT, env=os.environ | variables, preexec_fn=bind, timeout=900)
     return list(json.loads(output.splitlines()[-1]))
+
+
+JOBS = {"time": time_in_turns, "estimate": estimate}
 
 
 @contextlib.contextmanager
@@ -140,21 +158,24 @@ def occupy(cpu: int) -> Iterator[None]:
 
 def measure_model(model: str, counts: list[int], preload: Path | None) -> dict[str, float]:
     """Return a model's times, and their ratios."""
-    cells = [(kind, [1] * count) for count in counts for kind in ("plain", "ours")]
-    times = measure(model, cells)
+    row = {}
+    for kind, times_s in zip(KINDS, run_jobs([("time", model, kind, counts) for kind in KINDS]), strict=True):
+        row |= {f"{kind} {count}": step_s for count, step_s in zip(counts, times_s, strict=True)}
     if preload:
-        cells += (traced := [("plain estimate", [1] * count) for count in sorted({counts[-1], ESTIMATED_CORES})])
-        times += measure(model, traced, preload=preload)
-    cells += (traced := [("estimate", [1] * count) for count in sorted({*counts, ESTIMATED_CORES})])
-    *estimates, unequal = measure(model, [*traced, ("estimate", UNEQUAL_SPEEDS)])
-    results = {f"{kind} {len(speeds)}": x for (kind, speeds), x in zip(cells, times + estimates, strict=True)}
-    row, one, many = {name: x[0] for name, x in results.items()}, estimates[0], results[f"estimate {ESTIMATED_CORES}"]
+        traced = sorted({counts[-1], ESTIMATED_CORES})
+        results = run_jobs([("estimate", model, "plain", [1] * n) for n in traced], LD_PRELOAD=str(preload), **TRACING)
+        row |= {f"plain estimate {count}": x[0] for count, x in zip(traced, results, strict=True)}
+    traced = sorted({*counts, ESTIMATED_CORES})
+    machines = [*([1] * count for count in traced), UNEQUAL_SPEEDS]
+    *results, unequal = run_jobs([("estimate", model, "ours", speeds) for speeds in machines], **TRACING)
+    row |= {f"estimate {count}": x[0] for count, x in zip(traced, results, strict=True)}
+    one, many = results[0], results[traced.index(ESTIMATED_CORES)]
     row |= {"estimated gain": one[0] / many[0], "kernels' gain": one[1] / many[1], "unequal cores": one[1] / unequal[1]}
     if sys.platform == "linux" and len(pair := sorted(placement.read_allowed_cpus())[:2]) == 2:
         with occupy(pair[1]):
-            busy_s = [step_s for (step_s,) in measure(model, [("ours", [1] * n) for n in (1, 2, 2, 1)], pair)]
-        (plain_s,), (ours_s,) = measure(model, [("plain", [1] * 4), ("ours", [1] * 4)], pair[:1])
-        row |= {"busy": (busy_s[0] + busy_s[3]) / (busy_s[1] + busy_s[2]), "crowded": plain_s / ours_s}
+            ((one_s, two_s),) = run_jobs([("time", model, "ours", [1, 2])], pair)
+        (plain_s,), (ours_s,) = run_jobs([("time", model, kind, [4]) for kind in KINDS], pair[:1])
+        row |= {"busy": one_s / two_s, "crowded": plain_s / ours_s}
     return row
 
 
@@ -179,10 +200,10 @@ def main() -> None:
     parser.add_argument("--quick", dest="models", action="store_const", const=["perceptron"], help="one small model")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     parser.add_argument("--out", type=Path, metavar="FOLDER", help="write the table and a plot there")
-    parser.add_argument("--cells", type=json.loads, help=argparse.SUPPRESS)
+    parser.add_argument("--jobs", type=json.loads, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.cells:
-        return print(json.dumps([run_cell(*cell) for cell in options.cells]))
+    if options.jobs:
+        return print(json.dumps([JOBS[name](*arguments) for name, *arguments in options.jobs]))
     report, cores = Report("cores"), cpus.count_physical_cores()
     counts = sorted({cores, *(2**power for power in range(cores.bit_length()))})
     table = [["model", "cores", "PyTorch, ms", "its estimate", "ours, ms", "our estimate"]]
