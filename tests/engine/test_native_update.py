@@ -72,7 +72,10 @@ def compare(make, change=None, **options):
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_steps_equal_torchs(name):
+def test_steps_equal_torchs(name, request):
+    if name == "rmsprop, momentum" and sys.platform == "win32":
+        # There our roots are always the correct ones. In this buffer terms of 10 cancel, which shows MKL's last bit.
+        request.getfixturevalue("correctly_rounded_roots")
     update = compare(OPTIMIZERS[name])
     assert (update.native_steps, update.torch_steps, update.reason) == (5, 0, "")
 
