@@ -217,7 +217,7 @@ HEADLINES: tuple[tuple[str, str, str, Any], ...] = (
     ),
     ("the same", "manyhands on one host", "ddp_steps", "one host / ours"),
     (
-        "a step of [an encoder with adapters](#ddp-scripts-on-two-hosts) on two hosts at 100 Mbit/s",
+        "a step of [an encoder with adapters](#several-hosts) on two hosts at 100 Mbit/s",
         "manyhands on one host",
         "ddp_adapters",
         "one host / ours",
