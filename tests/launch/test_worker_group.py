@@ -2,6 +2,8 @@
 
 import os
 import signal
+import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -53,6 +55,11 @@ def raises(member: WorkerContext, rank: int) -> None:
 
 def returns_what_cannot_travel(member: WorkerContext) -> object:
     return object()
+
+
+def registers_as_llvms_openmp_does(member: WorkerContext) -> str:
+    (path := Path(f"/dev/shm/__KMP_REGISTERED_LIB_{os.getpid()}_{os.getuid()}")).touch()
+    return str(path)
 
 
 def hangs(member: WorkerContext) -> None:
@@ -288,3 +295,11 @@ def test_reused_group_releases_the_previous_jobs_memory():
     with start_worker_group("shared", 2) as group:
         ends = [group.run(f"{HERE}:reserves") for _ in range(4)]
     assert ends[1:] == [ends[0]] * 3
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has /dev/shm")
+def test_the_files_of_llvms_openmp_end_with_their_workers():
+    with start_worker_group("shared", 2) as group:
+        paths = list(map(Path, group.run(f"{HERE}:registers_as_llvms_openmp_does")))
+        assert [path.exists() for path in paths] == [True, True]
+    assert [path.exists() for path in paths] == [False, False]

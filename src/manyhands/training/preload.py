@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from multiprocessing import forkserver
 
 from manyhands._internal.fast_import import paused_gc
+from manyhands._internal.host import system
 
 IS_FORK_SERVER = any("multiprocessing.forkserver" in word for word in sys.orig_argv)
 
@@ -27,7 +28,7 @@ IS_FORK_SERVER = any("multiprocessing.forkserver" in word for word in sys.orig_a
 def _watch_launcher(launcher: int, imported: threading.Event) -> None:
     while not imported.wait(0.02):
         if os.getppid() != launcher:
-            os._exit(0)
+            _exit()
 
 
 def _clean_up_and_exit() -> None:
@@ -36,6 +37,11 @@ def _clean_up_and_exit() -> None:
         with contextlib.suppress(OSError):  # the launcher has removed them
             os.unlink(address)
             os.rmdir(os.path.dirname(address))
+    _exit()
+
+
+def _exit() -> None:
+    system.remove_openmp_file(os.getpid())
     os._exit(0)
 
 

@@ -178,6 +178,13 @@ def list_openmp_scopes(torch_extension: str) -> list[str | None]:
     return [None, torch_extension] if sys.platform == "linux" else [torch_extension]
 
 
+def remove_openmp_file(pid: int) -> None:
+    """Remove the file that LLVM's OpenMP, as in conda's torch, leaves if a process is killed or calls `os._exit`."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            os.unlink(f"/dev/shm/__KMP_REGISTERED_LIB_{pid}_{os.getuid()}")
+
+
 def list_blas_functions() -> tuple[str, ...]:
     """Return the fields of ``Blas`` in ``native/matmul/blas.h``, where torch's BLAS can beat our products.
 

@@ -71,6 +71,7 @@ def end_processes(children: Sequence[ChildProcess], grace_s: float) -> None:
             process.kill()
     for process in children:
         wait_for_exit(process)
+        system.remove_openmp_file(process.pid or 0)
 
 
 def adopt_orphans() -> None:
