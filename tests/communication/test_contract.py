@@ -10,6 +10,7 @@ import torch
 from manyhands.testing import run_ranks
 from tests.communication import transport_checks
 from tests.communication.post import Post
+from tests.waiting import HANG_GUARD_S
 
 TRANSPORTS = ("single", "threads", "simulated", "shared", "gloo", "mpi", Post.name)
 SIZES = {"single": (1,)}
@@ -28,7 +29,7 @@ def case(on, size):
 @pytest.mark.parametrize(("on", "size"), [case(on, n) for on in TRANSPORTS for n in SIZES.get(on, range(1, 9))])
 @pytest.mark.parametrize("check", transport_checks.CHECKS, ids=lambda c: c.__name__.removeprefix("check_"))
 def test_transport(check, on, size):
-    results = run_ranks(check, size, on=on, timeout_s=30)
+    results = run_ranks(check, size, on=on, timeout_s=HANG_GUARD_S)
     assert len(results) == size
     for result in results[1:]:
         if isinstance(result, torch.Tensor):

@@ -13,6 +13,7 @@ from manyhands.testing import run_ranks
 from manyhands.training.plan import parse_strategy as strategy_read
 from tests.parallel.strategies import jobs
 from tests.parallel.strategies.jobs import problem
+from tests.waiting import HANG_GUARD_S
 
 #: Why 1e-12: float64 rounds at 1.1e-16, a step adds some hundred numbers of order 1, and there are four steps.
 JOINED = 1e-12
@@ -41,7 +42,7 @@ def frozen(value: object) -> object:
 @functools.lru_cache(maxsize=1024)  # several tests look at one run, and not one after the other
 def _run(text: str, on: str, size: int, spec: tuple) -> list[dict]:
     servers = strategy_from(text).count_server_ranks(in_memory=get_transport(on).has_in_memory_servers())
-    return run_ranks(jobs.train, size, on=on, args=(text, dict(spec)), timeout_s=30, servers=servers)
+    return run_ranks(jobs.train, size, on=on, args=(text, dict(spec)), timeout_s=HANG_GUARD_S, servers=servers)
 
 
 @functools.lru_cache(maxsize=256)
