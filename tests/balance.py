@@ -21,6 +21,8 @@ MPI_FILES = (
 )
 #: A slow test counts as so many quick ones, which take about 0.05 s each.
 SLOW_WEIGHT = 100
+#: A group whose slow tests set their own deadlines counts as so many more for each second of the longest one.
+DEADLINE_WEIGHT = 10
 
 
 def group(nodeid: str) -> str:
@@ -33,13 +35,16 @@ def group(nodeid: str) -> str:
 
 def sort_by_group(items: list[pytest.Item]) -> None:
     """Sort the selected tests group by group, the longest first."""
-    weights = collections.Counter()
+    weights, deadlines = collections.Counter(), collections.Counter()
     for item in items:
-        weights[group(item.nodeid)] += SLOW_WEIGHT if item.get_closest_marker("slow") else 1
+        name, is_slow = group(item.nodeid), item.get_closest_marker("slow")
+        weights[name] += SLOW_WEIGHT if is_slow else 1
+        if is_slow and (timeout := item.get_closest_marker("timeout")):
+            deadlines[name] = max(deadlines[name], *timeout.args)
 
     def place(item: pytest.Item) -> tuple[bool, int, str]:
         name = group(item.nodeid)
-        return name not in (MPI, DEVICES), -weights[name], name
+        return name not in (MPI, DEVICES), -weights[name] - DEADLINE_WEIGHT * deadlines[name], name
 
     items.sort(key=place)
 

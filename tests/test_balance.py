@@ -33,5 +33,13 @@ def test_sorting_keeps_groups_together_and_long_ones_first():
     assert [item.nodeid for item in items] == expected
 
 
+def test_one_slow_test_with_a_long_deadline_starts_before_many_others():
+    slow, hour = {"slow": pytest.mark.slow}, {"timeout": pytest.mark.timeout(3600)}
+    marks = {f"a.py::{number}": slow for number in range(50)} | {"b.py::quick": hour, "c.py::long": slow | hour}
+    items = [SimpleNamespace(nodeid=nodeid, get_closest_marker=found.get) for nodeid, found in marks.items()]
+    balance.sort_by_group(items)
+    assert (items[0].nodeid, items[-1].nodeid) == ("c.py::long", "b.py::quick")
+
+
 def test_every_listed_test_file_exists():
     assert all((ROOT / name).exists() for name in (*balance.MPI_FILES, balance.DEVICES))
