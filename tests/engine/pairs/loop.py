@@ -196,17 +196,26 @@ FUNCTIONS = {
 
 
 class Block(nn.Module):
-    """With ``watches``, it branches on a value inside a loop, so that the compiler leaves its frame uncompiled."""
-
-    def __init__(self, watches):
+    def __init__(self):
         super().__init__()
         self.layers = nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2))
-        self.watches = watches
 
     def forward(self, x):
         for layer in self.layers:
             x = layer(x).tanh()
-            if self.watches and x.isnan().any():
+        return x
+
+
+class WatchingBlock(Block):
+    """It branches on a value inside a loop, so that the compiler leaves its frame uncompiled.
+
+    The compiler remembers that of the code, and would leave a shared ``forward`` uncompiled in all later loops.
+    """
+
+    def forward(self, x):
+        for layer in self.layers:
+            x = layer(x).tanh()
+            if x.isnan().any():
                 break
         return x
 
@@ -215,7 +224,7 @@ class Model(nn.Module):
     def __init__(self, options, watches):
         super().__init__()
         self.options = options
-        self.embed, self.block = nn.Embedding(WORDS, WIDTH), Block(watches)
+        self.embed, self.block = nn.Embedding(WORDS, WIDTH), WatchingBlock() if watches else Block()
         self.project, self.head = nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WORDS)
         self.scale = nn.Parameter(torch.rand(WIDTH) + 0.5)
         self.mix = nn.Parameter(torch.randn(WIDTH, WIDTH) / 6)
