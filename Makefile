@@ -1,7 +1,8 @@
 # Two commands do everything, in a fresh clone too: `make demo` and `make test`.
-# Each makes .venv when it is missing. Another interpreter: make PYTHON=python3.12 test
+# Each makes .venv when it is missing. Another interpreter: make PYTHON=python3.15 test
 
-PYTHON ?= python3
+# Ray has no build for Python 3.15, so the tests of other libraries need the version of .python-version.
+PYTHON ?= $(shell command -v python$$(cat .python-version 2>/dev/null) || echo python3)
 BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 COMPILE := $(BIN)/python src/manyhands/engine/operators/native/build.py
@@ -41,8 +42,9 @@ TOOLS := .venv-tools
 OWN_WHEEL := manylinux_2_28_$(shell uname -m)
 WHEELS ?= manylinux_2_28_x86_64 manylinux_2_28_aarch64 win_amd64 macosx_14_0_arm64
 
-# The second form serves systems whose Python comes without ensurepip.
-create_venv = test -x $(1)/bin/pip || $(PYTHON) -m venv $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
+CHECK_PYTHON := -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Python 3.14 or newer is needed, this is " + sys.version.split()[0] + "; name another one: make PYTHON=python3.14")'
+# An environment of an older Python is replaced. The last form serves systems whose Python comes without ensurepip.
+create_venv = $(PYTHON) $(CHECK_PYTHON) || exit; test -x $(1)/bin/pip && $(1)/bin/python $(CHECK_PYTHON) 2>/dev/null || $(PYTHON) -m venv --clear $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
 test test-wide test-rest test-engine test-e2e test-all test-lowest test-newest test-spinning test-released: export PYTHONDONTWRITEBYTECODE :=
@@ -177,9 +179,8 @@ validate: .venv/.stamp native ## predictions against what was measured here and 
 # PyPI's torch brings gigabytes of CUDA packages, so a machine without NVIDIA's driver takes the CPU build, unless pip
 # is configured with a source of its own.
 .venv/.library: pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0] + "; name another one: make PYTHON=python3.12")'
-	@echo "Installing manyhands into .venv and compiling its native engine. This takes a few minutes, once."
 	@$(call create_venv,.venv)
+	@echo "Installing manyhands into .venv and compiling its native engine. This takes a few minutes, once."
 	@command -v nvidia-smi >/dev/null || $(BIN)/python -m pip config list | grep -E 'index|find-links' >/dev/null \
 		|| $(INSTALL) --retries 1 --index-url $(CPU_TORCH) --no-deps torch || echo "Taking torch from PyPI instead."
 	@$(INSTALL) -e .
