@@ -5,7 +5,7 @@
 #   docker cp study:/home/user/manyhands/studies-out .
 #
 # tests/systems/test_containerfile.py checks this file against the project; no test builds it.
-FROM docker.io/library/python:3.11-slim-bookworm
+FROM docker.io/library/python:3.14-slim-bookworm
 
 # g++ compiles the native library.
 RUN apt-get update \

@@ -36,7 +36,7 @@ class NativeLibrary(BuildHookInterface):  # type: ignore[type-arg]
             return [recipe.ZIG]
         try:
             recipe.build(sets=recipe.list_needed_sets())
-        except (OSError, ModuleNotFoundError):
+        except OSError, ModuleNotFoundError:
             return [recipe.ZIG]
         return []
 

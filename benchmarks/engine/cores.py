@@ -25,7 +25,7 @@ import timeit
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -37,8 +37,6 @@ from benchmarks.models.families import ADAM, FAMILIES, SGD, Family, draw_labeled
 from benchmarks.models.image_networks import resnet
 from manyhands._internal.host import cpus, placement
 from manyhands.engine.operators.bindings import library
-
-Result = TypeVar("Result")
 
 
 def build_perceptron() -> nn.Module:
@@ -92,7 +90,7 @@ def make_step(family: Family) -> Callable[[], None]:
     return step
 
 
-def repeat(measure_step: Callable[[], Result], handle: Any, seconds: float, least: int) -> list[Result]:
+def repeat[Result](measure_step: Callable[[], Result], handle: Any, seconds: float, least: int) -> list[Result]:
     """Measure steps for some seconds. Steps that torch repeats as a check become rare, and do not count."""
 
     def count_checks() -> int:

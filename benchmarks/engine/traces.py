@@ -84,6 +84,6 @@ def compile_region_tracer(folder: Path) -> Path | None:
     library, source = folder / "torch_regions.so", Path(__file__).with_name("torch_regions.c")
     try:
         subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True, timeout=120)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return library

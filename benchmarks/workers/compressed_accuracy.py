@@ -96,7 +96,7 @@ def train(run: Run, *, real: bool) -> Outcome:
             result: Any = mh.train(asked, replace(plan, transport="shared"), progress=False, evaluate=looks)
         else:
             result = mh.simulate(asked, plan, compute_s=1e-3, evaluate=looks)
-    except (NonFiniteLoss, WorkerFailed):
+    except NonFiniteLoss, WorkerFailed:
         return Outcome(None)
     summary = result.summary
     return Outcome(

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PYTHON = "3.11"
+PYTHON = (ROOT / ".python-version").read_text().strip()
 ARM_ROOT = Path("/usr/aarch64-linux-gnu")
 #: Rust's libraries, such as safetensors, call this function of Windows 10, which wine 8 lacks.
 PROCESS_PRNG = """

@@ -32,11 +32,11 @@ class Environment(NamedTuple):
 #: Each Python, each minor release of torch and each installer occurs at least once.
 ENVIRONMENTS = {
     "conda": Environment("conda", "python=3.14", "pytorch-cpu=2.10"),
-    "pip": Environment("pip", "python=3.12", "torch==2.11.*"),
-    "uv": Environment("uv", "python=3.13", "torch==2.12.*"),
-    "pipx": Environment("pipx", "python=3.11", "torch==2.13.*"),
-    "oldest-python": Environment("pip", "python=3.11", "torch==2.14.*"),
-    "uv-tool": Environment("uv tool", "python=3.14", "torch==2.15.*"),
+    "pip": Environment("pip", "python=3.14", "torch==2.11.*"),
+    "uv": Environment("uv", "python=3.14", "torch==2.12.*"),
+    "pipx": Environment("pipx", "python=3.14", "torch==2.13.*"),
+    "pip-2.14": Environment("pip", "python=3.14", "torch==2.14.*"),
+    "uv-tool": Environment("uv tool", "python=3.15", "torch==2.15.*"),
     "newest": Environment("uv", "python=3.15", "torch==2.16.*"),
     "free-threaded": Environment("uv", "python-freethreading=3.14", "torch==2.16.*", "free_threaded", "safetensors"),
 }

@@ -13,11 +13,9 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from manyhands._internal import files
-
-Value = TypeVar("Value")
 
 
 def get_cache_root() -> Path:
@@ -31,7 +29,7 @@ def hash_key(key: str, digits: int = 32) -> str:
 
 
 @dataclass
-class Cache(Generic[Value]):
+class Cache[Value]:
     """An on-disk cache with one JSON file per key in the folder ``namespace``. A key must include everything that its
     value depends on.
     """
@@ -54,7 +52,7 @@ class Cache(Generic[Value]):
         try:
             value = self._memory[path] if path in self._memory else self.decode(files.parse_json(files.read(path)))
             return value if self.expiry is None or time.time() < self.expiry(value) else None
-        except (OSError, ValueError, TypeError, LookupError, AttributeError):
+        except OSError, ValueError, TypeError, LookupError, AttributeError:
             return None
 
     def store(self, key: str, value: Value, *, on_disk: bool = True) -> None:

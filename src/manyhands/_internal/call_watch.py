@@ -9,7 +9,7 @@ import itertools
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -25,8 +25,6 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
 )
 
-T = TypeVar("T")
-
 #: These take only the type or the shape of their further tensors.
 ADAPTING = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})
 
@@ -37,7 +35,7 @@ def get_function_name(func: Any) -> str:
     return str(getattr(func.__self__, "__name__", name)) if name == "__get__" else name
 
 
-class CallWatcher(TorchFunctionMode, ABC, Generic[T]):
+class CallWatcher[T](TorchFunctionMode, ABC):
     """Follows marked tensors through the calls that read them. It keeps no tensor alive."""
 
     def __init__(self) -> None:

@@ -9,13 +9,11 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from manyhands._internal.grammar import ParsedCall, parse_call
 from manyhands._internal.registry import Registry
 from manyhands.errors import BadInput, UnknownName
-
-T = TypeVar("T")
 
 _KEYWORD_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
@@ -38,7 +36,7 @@ def call_factory(
     keywords = {k: _call_to_text(v) for k, v in (kwargs or {}).items()}
     try:
         signature = inspect.signature(factory)
-    except (TypeError, ValueError):  # some classes written in C have no signature
+    except TypeError, ValueError:  # some classes written in C have no signature
         return factory(*args, **keywords)
     positional = list(signature.parameters.values())[: len(args)]
     free = {p.name for p in signature.parameters.values() if p.kind in _KEYWORD_KINDS and p not in positional}
@@ -58,7 +56,7 @@ def call_factory(
     return factory(*args, **keywords, **filled)
 
 
-def build_from_spec(kind: str, value: object, among: Registry, base: type[T], example: str) -> T:
+def build_from_spec[T](kind: str, value: object, among: Registry, base: type[T], example: str) -> T:
     """Build an instance of the class ``base`` from a spec string ``name(option=…)``; return an instance unchanged.
 
     The name is one of those in ``among``, or the user's ``my_pkg.module:Name``. `str` of the result should read back as

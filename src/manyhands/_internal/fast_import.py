@@ -6,8 +6,10 @@ as long as the process, so later searches skip them, too.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
+import sys
 from collections.abc import Iterator
 
 
@@ -25,5 +27,7 @@ def paused_gc(*, is_final: bool = True) -> Iterator[None]:
         gc.freeze()
         if not is_final:
             gc.unfreeze()  # into the oldest generation
+        elif "triton" in sys.modules:  # at exit, it lists its objects that were not collected
+            atexit.register(gc.unfreeze)
         if was_enabled:
             gc.enable()

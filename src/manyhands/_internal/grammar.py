@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import ast
 import dataclasses
-import threading
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -21,9 +20,6 @@ from typing import Any
 from manyhands._internal.number_checks import MAX_DEPTH, MAX_DIGITS, MAX_TEXT_LENGTH
 from manyhands.errors import BadInput, shorten
 
-#: Lock for parsing Python's grammar. CPython 3.11.4 to 3.11.7 and 3.12.0 to 3.12.1 count the depth of a syntax tree in
-#: one place for all threads, and raise SystemError when two threads build trees at once (gh-106905).
-PARSE_LOCK = threading.RLock()
 _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, which is the limit"
 
 
@@ -47,10 +43,9 @@ def parse_call(text: str, *, kind: str = "value") -> ParsedCall:
     source = rest if has_module else text.strip()
     prefix = module + ":" if has_module else ""
     try:
-        with PARSE_LOCK:
-            node = ast.parse(source, mode="eval").body
-            _check_tree(node)
-            call = _parse_value(node)
+        node = ast.parse(source, mode="eval").body
+        _check_tree(node)
+        call = _parse_value(node)
     except (SyntaxError, ValueError, TypeError, RecursionError, MemoryError) as e:
         reason = e.msg if isinstance(e, SyntaxError) else str(e)
         if isinstance(e, RecursionError | MemoryError):  # Python's parser reports its own limits so

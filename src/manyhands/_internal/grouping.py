@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TypeVar
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 
-def group_pairs(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
+def group_pairs[K, T](pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
     """Group the values of (key, value) pairs by key."""
     groups: dict[K, list[T]] = {}
     for key, value in pairs:
@@ -17,7 +13,7 @@ def group_pairs(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
     return groups
 
 
-def group_by(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
+def group_by[T, K](items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     """Group items by ``key(item)``."""
     return group_pairs((key(item), item) for item in items)
 

@@ -61,7 +61,7 @@ def _list_imports(file: Path) -> list[tuple[int, list[str]]]:
     try:
         with warnings.catch_warnings(action="ignore"):
             nodes = list(ast.walk(ast.parse(file.read_bytes())))
-    except (OSError, SyntaxError, ValueError):  # Python reports it if the module is really imported
+    except OSError, SyntaxError, ValueError:  # Python reports it if the module is really imported
         return []
     imports = [(0, name.name.split(".")) for node in nodes if isinstance(node, ast.Import) for name in node.names]
     for node in nodes:

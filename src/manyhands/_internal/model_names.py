@@ -139,7 +139,7 @@ def _read_json(path: Path) -> dict[str, Any]:
     """Return the object in a file, or nothing: building the model reports a damaged file."""
     try:
         return dict(json.loads(path.read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}
 
 

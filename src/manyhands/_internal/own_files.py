@@ -23,7 +23,7 @@ def is_foreign(path: Path, *keys: str, may_be_damaged: bool = False) -> bool:
         with open(path, "rb") as file:
             raw = file.readline(MAX_FILE_B) if path.suffix == ".jsonl" else file.read(MAX_FILE_B)
         table = files.parse_toml(files.read(path)) if path.suffix == ".toml" else json.loads(raw)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return not may_be_damaged
     return not (isinstance(table, dict) and table.keys() >= set(keys))
 

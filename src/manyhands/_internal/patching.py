@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from threading import get_ident
 from types import FunctionType, MethodType
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -22,9 +22,6 @@ from manyhands._internal.torch_compat.compiler import get_frame_compiler, hide_f
 from manyhands._internal.torch_compat.contexts import is_profiling
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, has_members, plain_call
 from manyhands._internal.torch_patches import Patch, exchange_attribute, patch_torch
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 @contextlib.contextmanager
@@ -55,7 +52,7 @@ def _patch_weakly(owner: Any, name: str, value: Any) -> contextlib.ExitStack:
     return undo
 
 
-def disable_compile_tracing(function: Callable[P, R]) -> Callable[P, R]:
+def disable_compile_tracing[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Keep `torch.compile` from tracing ``function``, without loading the compiler for scripts that do not use it."""
 
     @functools.wraps(function)

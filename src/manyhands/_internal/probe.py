@@ -23,7 +23,7 @@ import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -36,8 +36,6 @@ from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
 from manyhands._internal.torch_compat.modes import without_dispatch_modes
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE
 from manyhands._internal.torch_compat.tensors import clone_lazily, is_copy_on_write
-
-T = TypeVar("T")
 
 _ATOMS = (type(None), int, float, complex, str, bytes, type, types.ModuleType, torch.dtype, torch.fx.Graph)
 #: A function's variable of these types counts as a part of the model.
@@ -57,7 +55,7 @@ MIN_SHARED_B = 2**16
 
 
 @contextlib.contextmanager
-def probe(target: T, replacements: Mapping[int, Any] | None = None, *, restores_rng: bool = True) -> Iterator[T]:
+def probe[T](target: T, replacements: Mapping[int, Any] | None = None, *, restores_rng: bool = True) -> Iterator[T]:
     """Yield a copy of a model, or of a structure with models and losses, and restore the global generators afterwards.
 
     No thread may write to the original meanwhile. After the block the copy's modules are empty, and its tensors may
@@ -71,7 +69,7 @@ def probe(target: T, replacements: Mapping[int, Any] | None = None, *, restores_
         copier.close()
 
 
-def copy_model(model: T, replacements: Mapping[int, Any] | None = None) -> T:
+def copy_model[T](model: T, replacements: Mapping[int, Any] | None = None) -> T:
     """Copy a model as `probe` does, but to keep: with memory of its own."""
     return _ModelCopier(replacements, is_lazy=False).copy(model)
 
@@ -108,7 +106,7 @@ class _ModelCopier:
         self._objects: list[Any] = []  # of other types, each after those that it holds
         self._fills: list[tuple[Callable[[Any], Any], Any]] = []  # each function gets a copy of its value
 
-    def copy(self, target: T) -> T:
+    def copy[T](self, target: T) -> T:
         with without_dispatch_modes(), torch.inference_mode(False):
             self._visit(target)
             while self._functions:
@@ -131,7 +129,7 @@ class _ModelCopier:
         with without_dispatch_modes(), torch.inference_mode(False):
             self._storages.close()
 
-    def _copy(self, x: T) -> T:
+    def _copy[T](self, x: T) -> T:
         return copy.deepcopy(x, self._memo)
 
     def _fill_later(self, fill: Callable[[Any], Any], value: Any) -> None:

@@ -82,5 +82,5 @@ def _to_json_value(value: Any) -> float | str:
     """Return a 0-dim tensor or a NumPy scalar as a number, and anything else (a path, a strategy …) as text."""
     try:
         return float(value) if isinstance(value, SupportsFloat) else str(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return str(value)

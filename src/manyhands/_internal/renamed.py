@@ -1,18 +1,16 @@
 """Keep the old names of a class's members working, for callers and for subclasses that override them."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
-
-_Class = TypeVar("_Class", bound=type)
+from typing import Any
 
 
-def keep_old_names(**new_names: str) -> Callable[[_Class], _Class]:
+def keep_old_names[Class: type](**new_names: str) -> Callable[[Class], Class]:
     """Return a class decorator that keeps renamed members available by their old names, given as ``old="new"``.
 
     A subclass may override either name, and call ``super()`` by either. Put it above ``@dataclass``.
     """
 
-    def decorate(base: _Class) -> _Class:
+    def decorate(base: Class) -> Class:
         own_hook = vars(base).get("__init_subclass__")
 
         def init_subclass(subclass: type, /, **options: Any) -> None:

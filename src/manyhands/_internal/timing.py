@@ -17,13 +17,11 @@ import math
 import statistics
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 
 Clock = Callable[[], float]
-#: The seconds of a reference workload; None if it could not be timed.
-Reading = TypeVar("Reading", bound=float | None)
 
 #: In a round of `time_candidates`, a short call is repeated for about this long.
 MIN_BURST_S = 1e-3
@@ -137,10 +135,11 @@ def compute_slowdown(times_s: Iterable[float], baselines_s: Iterable[float]) -> 
     return statistics.geometric_mean(ratios) if ratios else 1.0
 
 
-class HostSpeed(Generic[Reading]):
+class HostSpeed[Reading: float | None]:
     """Tracks the host's speed over time through readings of ``probe``, a callable that times a fixed workload.
 
     No workload shows every kind of disturbance, so each user brings its own. The statistics need at least one reading.
+    A reading is in seconds, or None if the workload could not be timed.
     """
 
     def __init__(self, probe: Callable[[], Reading]) -> None:

@@ -14,14 +14,13 @@ import logging
 import sys
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from manyhands.errors import BadInput
 
 log = logging.getLogger(__name__)
-F = TypeVar("F")
 AnyContext = Callable[..., "contextlib.AbstractContextManager[Any, None]"]
 
 #: The releases of torch with which all tests have passed.
@@ -60,7 +59,7 @@ def find_entry(path: str, needed_by: str = ENGINE) -> tuple[Any, str]:
     return find(path.rpartition(".")[0], needed_by), find_name(path, needed_by)
 
 
-def needs(*paths: str, needed_by: str = ENGINE) -> Callable[[F], F]:
+def needs[F](*paths: str, needed_by: str = ENGINE) -> Callable[[F], F]:
     """Return a decorator that keeps a function as it is if torch has all ``paths``, and otherwise makes it raise."""
     missing = [path for path in paths if not record(path, needed_by, is_present=_resolve(path) is not _ABSENT)]
     return lambda function: _make_stub(missing[0]) if missing else function
@@ -111,7 +110,7 @@ def _resolve(path: str) -> Any:
 
 
 def _has_instance_attribute(kind: type, name: str) -> bool:
-    if kind is torch.nn.Conv2d:  # it assigns to ``__annotations__``, and so loses all others from Python 3.14 on
+    if kind is torch.nn.Conv2d:  # it assigns to ``__annotations__``, and so loses all others
         layer = object.__new__(torch.nn.Conv2d)
         vars(layer)["reset_parameters"] = lambda: None  # which would draw
         torch.nn.Conv2d.__init__(layer, 1, 1, 1, device="cpu")

@@ -6,9 +6,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from time import perf_counter
-from typing import TypeVar
 
-T = TypeVar("T")
 #: Work that takes at most this long is timed again, since its first run after native steps finds the caches cold.
 MAX_REPEATED_S, REPEATS = 0.003, 2
 #: From this length on, the system's ticks show how much of a time went into fresh pages, which a training would reuse.
@@ -41,7 +39,7 @@ class TorchTime:
         """Note how long torch has taken. Disturbances only add time, so the shortest counts."""
         self._shortest_s[size] = min(time_s, self._shortest_s.get(size, time_s))
 
-    def measure(self, compute: Callable[[], T], size: int = 1, *, scale: Callable[[float], float] = float) -> T:
+    def measure[T](self, compute: Callable[[], T], size: int = 1, *, scale: Callable[[float], float] = float) -> T:
         """Time a function that has no effect, and return its result. ``scale`` turns its time into that of a use."""
         for _ in range(1 + REPEATS * (self.uses >= 3)):
             before, began_s = os.times(), perf_counter()

@@ -19,7 +19,7 @@ def wrap_for(stream: IO[Any] | None, text: str) -> str:
     """Return a text as it should be written to a stream."""
     try:
         width = os.get_terminal_size(stream.fileno()).columns if stream else 0
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return text
     return wrap_lines(text, width) if width >= 40 else text
 

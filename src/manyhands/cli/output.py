@@ -46,7 +46,7 @@ def discard_unwritable_output() -> None:
     for stream in filter(None, (sys.stdout, sys.stderr)):
         try:
             stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             with contextlib.suppress(OSError, ValueError), open(os.devnull, "wb") as nowhere:
                 os.dup2(nowhere.fileno(), stream.fileno())
 
@@ -146,7 +146,7 @@ def redirect_stdout_to_stderr(enabled: bool) -> Iterator[None]:
     sys.stdout.flush()
     try:
         saved_stdout = os.dup(1) if sys.stdout.fileno() == 1 else -1
-    except (OSError, ValueError):  # standard output is not a file: closed, or replaced by a test
+    except OSError, ValueError:  # standard output is not a file: closed, or replaced by a test
         saved_stdout = -1
     if saved_stdout >= 0:
         os.dup2(2, 1)

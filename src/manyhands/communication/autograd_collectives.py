@@ -123,7 +123,7 @@ class _Conjugate(torch.autograd.Function):
 
 def apply_conjugate(x: Tensor, forward: TensorFunction, backward: TensorFunction) -> Tensor:
     """Apply ``forward`` to ``x`` as an autograd operation whose backward pass applies ``backward`` to the gradient."""
-    return _Conjugate.apply(x, forward, backward)  # type: ignore[no-untyped-call, no-any-return]
+    return _Conjugate.apply(x, forward, backward)  # type: ignore[no-any-return]
 
 
 def copy_to_ranks(x: Tensor, group: Communicator) -> Tensor:

@@ -23,14 +23,11 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Communicator, Work
 from manyhands.communication.counting import CommCounters
-
-T = TypeVar("T")
 
 
 class BackgroundRunner(ABC):
@@ -47,7 +44,7 @@ class BackgroundRunner(ABC):
         """
 
 
-class BackgroundJob(Generic[T]):
+class BackgroundJob[T]:
     """A handle on a job of a `BackgroundQueue`, or on the ``result`` of one that ended earlier."""
 
     def __init__(self, comm: Communicator, result: T) -> None:
@@ -81,7 +78,7 @@ class BackgroundQueue:
         """Return ``x`` on the device of jobs: a thread must not call into a GPU, which may be capturing a graph."""
         return x if self.comm is self._foreground else x.cpu()
 
-    def submit(self, run: Callable[[], T]) -> BackgroundJob[T | None]:
+    def submit[T](self, run: Callable[[], T]) -> BackgroundJob[T | None]:
         """Start ``run`` once the earlier jobs have ended. Collective."""
         comm = self.comm
         job: BackgroundJob[T | None] = BackgroundJob(self._foreground, None)

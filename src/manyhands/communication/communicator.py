@@ -18,7 +18,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Protocol, TypeVar
+from typing import ClassVar, Protocol
 
 import torch
 from torch import Tensor
@@ -28,8 +28,6 @@ from manyhands.communication.counting import CommContext, CommCounters, compute_
 from manyhands.communication.reduction import check_veto, compute_slice_bounds
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, CommunicationError
-
-T = TypeVar("T")
 
 #: Dtypes that can be summed. Gather, broadcast and messages take every dtype that the transport's library knows.
 SUMMABLE_DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64)
@@ -512,7 +510,7 @@ class Communicator(ABC):
         """Create a communicator without the ``lost`` ranks, in the same order. All remaining ranks must call this."""
         raise BadInput(f"transport={self.transport} cannot continue when a rank is lost.")
 
-    def run_on_survivors(self, function: Callable[[Communicator], T]) -> T:
+    def run_on_survivors[T](self, function: Callable[[Communicator], T]) -> T:
         """Call ``function`` with the group that lacks the `lost_ranks`, and again if more are lost. Collective."""
         return function(self)
 

@@ -205,7 +205,7 @@ class CapturedGraphs:
         """Replay forward on a flattened batch. Results are copies, since the next replay overwrites the graph's own."""
         self._copy_inputs(leaves)
         self.forward.replay()
-        value = _GraphReplayFunction.apply(self._leaf, self)  # type: ignore[no-untyped-call]
+        value = _GraphReplayFunction.apply(self._leaf, self)
         return (value, *(x.clone() if isinstance(x, Tensor) else x for x in self._count)) if self._count else value
 
     def _copy_inputs(self, leaves: Sequence[Any]) -> None:

@@ -99,7 +99,7 @@ class GlobalStatistics(TorchFunctionMode):
         mean, variance, count = _compute_moments(own.detach(), self._step, self._key)
         if running_mean is not None and running_var is not None:
             _update_running(running_mean, running_var, mean, variance, count, momentum)
-        y: Tensor = _SyncBatchNormFunction.apply(own, weight, bias, mean, variance, eps, count, self._step, -self._key)  # type: ignore[no-untyped-call]
+        y: Tensor = _SyncBatchNormFunction.apply(own, weight, bias, mean, variance, eps, count, self._step, -self._key)
         if self._is_filler:  # backward has to reach the exchange, too
             return F.batch_norm(x, mean.to(x.dtype), variance.to(x.dtype), eps=eps) + y.sum()
         return y
@@ -163,7 +163,7 @@ class _SumOverWorkers(torch.autograd.Function):
 
 def _sum_gradients(grad: Tensor, step: BatchNormGroup, key: int) -> Tensor:
     weight = 1.0 if torch.is_grad_enabled() else step.weight  # a derivative within a loss has no weight yet
-    total: Tensor = _SumOverWorkers.apply(grad * weight, step, key)  # type: ignore[no-untyped-call]
+    total: Tensor = _SumOverWorkers.apply(grad * weight, step, key)
     return total / (weight or 1.0)
 
 
@@ -194,7 +194,7 @@ class _SyncBatchNormFunction(torch.autograd.Function):
         grad, centered = _upcast(grad), _upcast(x) - mean.view(shape)
         if torch.is_grad_enabled():  # for a second derivative, the statistics have to depend on x
             moments = torch.stack([centered.sum(dims), centered.square().sum(dims)])
-            shift, square = _SumOverWorkers.apply(moments, ctx.step, ctx.key) / ctx.count  # type: ignore[no-untyped-call]
+            shift, square = _SumOverWorkers.apply(moments, ctx.step, ctx.key) / ctx.count
             centered, variance = centered - shift.view(shape), square - shift.square()
         scale = (variance + ctx.eps).rsqrt()
         hat = centered * scale.view(shape)

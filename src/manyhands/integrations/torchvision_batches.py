@@ -55,7 +55,7 @@ def read_batch(dataset: Any, indices: Sequence[int], collate: Callable[[list[Any
     is_stacked = collate is default_collate
     if not (has_default_collation() if is_stacked else source.transform.has_dense_samples):
         return None
-    key = (
+    key: Any = (
         type(dataset),
         source.images.shape[1:],
         source.transform.key,

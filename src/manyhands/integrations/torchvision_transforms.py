@@ -78,7 +78,7 @@ def plan_transform(transform: Any) -> BatchTransform | None:
             is_tensor, has_dense_samples = True, name == "ToTensor"
         if name == "ToImage" and _keeps_image_class():
             return None
-    key = tuple((type(part), repr([x for k, x in vars(part).items() if k[0] != "_"])) for _, part in parts)
+    key: Any = tuple((type(part), repr([x for k, x in vars(part).items() if k[0] != "_"])) for _, part in parts)
     return BatchTransform(parts, key, has_dense_samples) if is_tensor else None
 
 

@@ -50,7 +50,7 @@ def attach(*, handle: int = -1, memory_fd: int = -1, folder: str = "") -> None:
             for inherited in {handle, memory_fd} - {-1}:
                 vars(os).get("set_handle_inheritable", os.set_inheritable)(inherited, False)
             setup = decode(pipe.recv_bytes())
-    except (EOFError, OSError):
+    except EOFError, OSError:
         os._exit(ORPHAN_EXIT_CODE)
     enclose_script(_ScriptWorker(setup, LauncherConnection(pipe, setup.team_folder)).work(memory_fd))
 

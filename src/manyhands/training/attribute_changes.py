@@ -146,7 +146,7 @@ def _apply(modules: Mapping[str, nn.Module], changes: Iterable[AttributeChange],
         path = _get_path(change)
         try:
             _write(modules[path.module], change, device)
-        except (LookupError, TypeError):  # what holds it is missing or immutable
+        except LookupError, TypeError:  # what holds it is missing or immutable
             lost.append(path)
     return lost
 

@@ -151,7 +151,7 @@ def assert_right_at_other_sizes(function, *tensors, tolerance=1e-5, threads=(3,)
             expected = programs.differentiate(function, doubles[: len(tensors)], doubles[len(tensors) :])
             torch.manual_seed(0)
             torchs = programs.differentiate(function, singles[: len(tensors)], singles[len(tensors) :])
-        except (IndexError, RuntimeError):
+        except IndexError, RuntimeError:
             if not compared or all(x.is_floating_point() for x in tensors):
                 raise
             continue  # an index exceeds a smaller table, or torch's grouped product refuses the width

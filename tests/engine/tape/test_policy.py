@@ -268,9 +268,9 @@ def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next
 def test_steps_that_grow_and_never_repeat_get_no_ever_larger_budget_for_their_logs():
     model, spent_s = nn.Linear(4, 4), []
     with mock.patch.object(policy, "BUDGET_S", 0.02), mh.accelerate(model) as acceleration:
-        for step in range(600):
+        for number in range(600):
             y = model(torch.randn(3, 4))
-            for _ in range(20 + step):
+            for _ in range(20 + number):
                 y = y.sin()
             y.sum().backward()
             spent_s.append(-acceleration._follower.store.decisions.gain_s)
@@ -289,8 +289,8 @@ def test_a_step_that_is_left_to_torch_is_not_intercepted_after_its_last_module()
 def test_a_program_is_checked_when_it_first_adds_to_gradients(long_steps):
     model, checks = nn.Linear(9, 6), []
     with mh.accelerate(model) as acceleration:
-        for step in range(6):
-            if step < 4:
+        for number in range(6):
+            if number < 4:
                 model.zero_grad()
             model(torch.randn(16, 9)).square().mean().backward()
             checks.append(acceleration._follower.statistics.checks)

@@ -49,7 +49,7 @@ class HoldingFsync:
     def __call__(self, file):
         try:
             host, number = (self._control / "hold").read_text().split()
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             host = number = None
         self._count = self._count + 1 if host == os.environ["MANYHANDS_HOST"] else 0
         if self._count and self._count >= int(number):

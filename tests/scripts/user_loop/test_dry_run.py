@@ -31,7 +31,6 @@ for folder in (os.environ["TORCH_HOME"], os.path.expanduser("~/.cache"), "../tem
     shutil.rmtree(f"{folder}/runs")
     assert not os.path.exists(f"{folder}/runs")
 with tarfile.open("data.tar") as archive:
-    archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
     archive.extractall("data")
 assert Path("data/a").read_text() == "real"
 for module in (bz2, gzip, tarfile):

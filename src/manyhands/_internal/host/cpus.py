@@ -120,5 +120,5 @@ def get_l2_cache_B() -> int:
     """Return the size of a core's second-level cache."""
     try:
         return 1024 * int(Path("/sys/devices/system/cpu/cpu0/cache/index2/size").read_text().strip().removesuffix("K"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return DEFAULT_L2_CACHE_B

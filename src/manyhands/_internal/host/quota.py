@@ -103,7 +103,7 @@ def get_shm_space() -> FileSystemSpace | None:
     """Return the space in ``/dev/shm``; None if there is no such folder, or it has no limit."""
     try:
         status = os.statvfs("/dev/shm")
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return None
     return (
         FileSystemSpace(status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize)

@@ -113,7 +113,7 @@ def list_linux_cores(allowed: frozenset[int]) -> list[Core]:
     """Return the cores of some logical CPUs. Where the topology is hidden, each CPU counts as one."""
     try:
         return _read_linux_cores(allowed)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return [Core((cpu,)) for cpu in sorted(allowed)]
 
 
@@ -380,9 +380,6 @@ CAN_FORK = sys.platform not in ("win32", "darwin")
 START_METHOD = "forkserver" if CAN_FORK else "spawn"
 #: Which of gloo's transports torch is built with (``GlooDeviceFactory.cpp``).
 GLOO_USES_LIBUV = IS_WINDOWS or os.uname().sysname == "Darwin"
-#: Before Python 3.13, Windows waits for at most 63 handles at once. With more pipes, the rest are polled.
-_MAX_PIPES = 60
-_PIPE_POLL_S = 0.01
 
 
 def export_descriptor(fd: int) -> Any:
@@ -414,13 +411,8 @@ class _PipeSelector(selectors.SelectSelector):
         from multiprocessing.connection import wait
 
         keys: dict[Any, selectors.SelectorKey] = {key.fileobj: key for key in self.get_map().values()}
-        groups = [list(keys)[first : first + _MAX_PIPES] for first in range(0, len(keys), _MAX_PIPES)]
-        if len(groups) > 1:  # a selector may return early without a result
-            timeout = _PIPE_POLL_S if timeout is None else min(timeout, _PIPE_POLL_S)
         try:
-            ready = [pipe for group in groups[1:] for pipe in wait(group, 0)]
-            ready[:0] = wait(groups[0], 0 if ready else timeout) if groups else []
-            return [(keys[pipe], selectors.EVENT_READ) for pipe in ready]
+            return [(keys[pipe], selectors.EVENT_READ) for pipe in wait(list(keys), timeout)] if keys else []
         except InterruptedError:  # by a Ctrl-C whose handler has returned
             return []
 

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import CodeType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -41,7 +41,6 @@ _SKIP = find("_C._dynamo.eval_frame._FrameAction.SKIP", fallback=None)
 _PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
 #: The built-in models are plain torch, and there to be compiled.
 _MODELS = f"{_PACKAGE}tasks{os.sep}models{os.sep}"
-_Hidden = TypeVar("_Hidden", bound=Callable[..., Any])
 
 COMPILER_MODULE = "torch._dynamo"
 #: The attribute of a function in which `disable_compiler_lazily` keeps what it calls instead.
@@ -65,7 +64,7 @@ def is_under_compiler() -> bool:
     return torch.compiler.is_compiling() or get_frame_compiler() is not None
 
 
-def hide_from_compiler(function: _Hidden) -> _Hidden:
+def hide_from_compiler[Hidden: Callable[..., Any]](function: Hidden) -> Hidden:
     """Keep the compiler from taking the frame of a function, and of all that it calls. This loads no compiler."""
     if None not in (_set_frame_strategy, _FrameStrategy, _SKIP):
         _set_frame_strategy(function.__code__, _FrameStrategy(_SKIP, _SKIP))

@@ -7,7 +7,7 @@ import ctypes
 import sys
 from collections.abc import Callable, Collection, Mapping
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -15,7 +15,6 @@ from torch import Tensor
 from manyhands._internal.torch_compat.compiler import COMPILER_MODULE
 from manyhands._internal.torch_lookup import find, find_name, require
 
-_Marked = TypeVar("_Marked")
 _TRANSLATION = "a part of --cuda-as-cpu"
 #: The function mode behind ``with torch.device(…)``.
 DEVICE_MODE_PATH = "torch.utils._device:DeviceContext"
@@ -64,7 +63,7 @@ def allow_builtins_in_graph(classes: Collection[type] = ()) -> None:
         torch.compiler.allow_in_graph(original)  # type: ignore[no-untyped-call]
 
 
-def mark_constant(function: _Marked) -> _Marked:
+def mark_constant[Marked](function: Marked) -> Marked:
     """Do what `torch.compiler.assume_constant_result` does, without loading the compiler."""
     vars(function)["_dynamo_marked_constant"] = True
     return function

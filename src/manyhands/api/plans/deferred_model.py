@@ -123,7 +123,7 @@ class LargeModelPlanner:
                 self.in_parts, decision.resolved = False, before
                 try:
                     decision.model = materialize_parameters(model)
-                except (RuntimeError, MemoryError):
+                except RuntimeError, MemoryError:
                     raise e from None
         decision.complete(launched=self._launched)
         if self._problem and count_parameters_B(model) >= LARGE_MODEL_B:

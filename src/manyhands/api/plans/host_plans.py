@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 from manyhands.errors import BadInput
 from manyhands.launch import environment
@@ -20,9 +20,6 @@ if TYPE_CHECKING:
 
     from manyhands.planning.cluster import Cluster
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 def is_launched() -> bool:
     """Return whether this process is one of several ranks of a launcher."""
@@ -30,7 +27,7 @@ def is_launched() -> bool:
     return launched is not None and launched.size > 1
 
 
-def hide_lone_launcher(function: Callable[P, R]) -> Callable[P, R]:
+def hide_lone_launcher[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Run a function that is called with ``hosts=True`` as if there were no launcher, if that has only one rank."""
 
     @functools.wraps(function)

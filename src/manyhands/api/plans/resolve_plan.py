@@ -425,7 +425,7 @@ def read_stored_choice(folder: Path | None, name: str, kind: type, default: Any 
         return None
     try:
         value = files.parse_toml(files.read(folder / "plan.toml"))["plan"].get(name, default)
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None
     return value if isinstance(value, kind) else None
 

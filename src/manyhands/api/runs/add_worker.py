@@ -150,7 +150,7 @@ class JoinSupervisor:
 
     def _resize_plan(self, workers: int) -> ResolvedPlan:
         decision = self._decision
-        changes = {"workers": workers, "mesh": None, "threads": decision.asked.threads}
+        changes: dict[str, Any] = {"workers": workers, "mesh": None, "threads": decision.asked.threads}
         return resolve_for_machine(decision.task, Plan(**vars(decision.plan) | changes)).plan
 
 

@@ -5,18 +5,17 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import nn
 
 from manyhands._internal.probe import probe
 
-ApiParams = ParamSpec("ApiParams")
-ApiResult = TypeVar("ApiResult")
 
-
-def run_with_modules_on_cpu(function: Callable[ApiParams, ApiResult]) -> Callable[ApiParams, ApiResult]:
+def run_with_modules_on_cpu[**ApiParams, ApiResult](
+    function: Callable[ApiParams, ApiResult],
+) -> Callable[ApiParams, ApiResult]:
     """Decorate an API function to move its task's model and loss to the CPU, and back afterwards, even on error."""
 
     @functools.wraps(function)
@@ -35,7 +34,7 @@ def run_with_modules_on_cpu(function: Callable[ApiParams, ApiResult]) -> Callabl
     return with_modules_on_cpu
 
 
-def run_on_probe(function: Callable[ApiParams, ApiResult]) -> Callable[ApiParams, ApiResult]:
+def run_on_probe[**ApiParams, ApiResult](function: Callable[ApiParams, ApiResult]) -> Callable[ApiParams, ApiResult]:
     """Decorate an API function to get a probe of its task on the CPU, which shares only the data with the user's."""
 
     @functools.wraps(function)

@@ -89,7 +89,7 @@ def _read_samples(file: BinaryIO) -> Splits | None:
     """Return the samples in a file; None if it is empty, or its writer has failed."""
     try:
         splits: Splits = decode(json.loads(file.readline()), safetensors.torch.load(file.read()), _RECORDS)
-    except (ValueError, safetensors.SafetensorError):
+    except ValueError, safetensors.SafetensorError:
         return None
     sets: dict[str, Any] = {
         name: Arrays(*x) for name in ("train", "test") if isinstance(x := getattr(splits, name), tuple)

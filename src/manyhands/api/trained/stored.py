@@ -181,7 +181,7 @@ def _load_checkpoint(path: Path) -> tuple[Path, checkpoint.Checkpoint]:
         return path, checkpoint.load_newest(path / "checkpoints", lazy=True)
     try:
         step = int(json.loads((path / checkpoint.MANIFEST_FILE).read_bytes())["step"])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         if path.name == "best" and (path.parent / "checkpoints").is_dir():
             raise BadInput(f"The run in {path.parent} has no best weights. --keep-best test_loss keeps them.") from None
         raise BadInput(

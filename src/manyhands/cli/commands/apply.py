@@ -68,7 +68,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
                         spool.add(numbered)
                         printed += numbered if "json" in args else []
                         progress.count(spool.count)
-        except (KeyboardInterrupt, ManyhandsError):
+        except KeyboardInterrupt, ManyhandsError:
             if spool.count and ("out" in args or "json" not in args):
                 _deliver(spool, args, "only the first ")
             raise

@@ -34,7 +34,7 @@ def compute_levels(x: NDArray[Any], positive: NDArray[np.bool_], starts: NDArray
     """Compute the two quantization levels of each segment of ``x``: the mean of its non-negative values and the mean of
     its negative values. Segments begin at ``starts``; the result has shape ``(2, segments)``.
     """
-    counts = np.add.reduceat(positive.view(np.uint8), starts, dtype=np.int32 if x.size < 2**31 else np.int64)
+    counts: Any = np.add.reduceat(positive.view(np.uint8), starts, dtype=np.int32 if x.size < 2**31 else np.int64)
     others = np.diff(starts, append=x.size) - counts
     part = torch.from_numpy(x).clamp(min=0).numpy()  # `numpy.maximum` takes twice as long
     above = _sum_runs(part, starts)

@@ -110,7 +110,7 @@ def _attend(y: Tensor) -> Any:
     return (layer(x) + fused).view_as(y)
 
 
-def _train_in_half() -> list[Tensor]:
+def _train_in_half() -> list[Any]:
     """Whole numbers keep the products exact, so that only a wrong dtype or a wrong value makes a difference."""
     layer, results = nn.Linear(64, 64), []
     nn.init.constant_(layer.weight, 1 + 2**-12)

@@ -54,7 +54,7 @@ class ModuleSnapshot:
         """Return whether settings, children and hooks are unchanged; this is the quicker part of `is_current`."""
         try:
             return self._live == self._copies
-        except (RuntimeError, ValueError):  # another tensor or array stands in the place of one
+        except RuntimeError, ValueError:  # another tensor or array stands in the place of one
             return False
 
     def is_current(self) -> bool:

@@ -406,7 +406,8 @@ class _Patcher:
     def __init__(self, undo: contextlib.ExitStack) -> None:
         self._undo = undo
         pairs = [(owner.split(":"), row) for row in TABLE for owner in row.owners.split()]
-        self.rows = group_by(pairs, lambda pair: pair[0][0]) | {COMPILER_MODULE: []}
+        self.rows = group_by(pairs, lambda pair: pair[0][0])
+        self.rows[COMPILER_MODULE] = []
 
     def is_watched(self, name: str) -> bool:
         return name in self.rows or names.is_cuda_module(name)

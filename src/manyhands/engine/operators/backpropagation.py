@@ -161,7 +161,7 @@ class Backpropagation(nn.Module):
         transformed = is_torch_tracing() and (torch.compiler.is_compiling() or not dispatch_mode_count())
         if transformed or is_any_autocast_enabled() or not len(rows):
             return reference_forward(rows, weights, biases, f)
-        output: Tensor = _BackpropagationFunction.apply(self.form, f, rows, *weights, *biases)  # type: ignore[no-untyped-call]
+        output: Tensor = _BackpropagationFunction.apply(self.form, f, rows, *weights, *biases)
         return output
 
     def extra_repr(self) -> str:

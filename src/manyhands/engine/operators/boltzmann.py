@@ -124,7 +124,7 @@ class RBM(nn.Module):
         if not torch.is_grad_enabled():
             uniform = uniform[:, :1]  # the reconstruction error needs only one step
         parameters = self.weight, self.visible_bias, self.hidden_bias
-        error: Tensor = _ContrastiveDivergence.apply(self, rows, uniform, *parameters)  # type: ignore[no-untyped-call]
+        error: Tensor = _ContrastiveDivergence.apply(self, rows, uniform, *parameters)
         return error
 
     def hidden_given(self, input: Tensor) -> Tensor:

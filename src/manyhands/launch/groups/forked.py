@@ -126,7 +126,7 @@ def _make_unsendable_error(error: Exception) -> BadInput:
 def _serve_forked(setup: WorkerSetup, connection: Connection, memory_fd: int, unpack: Callable[[bytes], Any]) -> None:
     try:
         text = connection.recv_bytes()
-    except (EOFError, OSError):
+    except EOFError, OSError:
         raise SystemExit(ORPHAN_EXIT_CODE) from None
     live = unpack(text)
     del text

@@ -129,6 +129,6 @@ class MpiexecGroup(SubprocessGroup):
 def _has_fileno(stream: Any) -> bool:
     try:
         stream.fileno()
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return False
     return True

@@ -181,7 +181,7 @@ class SubprocessGroup(WorkerGroup):
             for rank in ready:
                 try:
                     message = decode(self._connections[rank].recv_bytes())
-                except (EOFError, ConnectionError):
+                except EOFError, ConnectionError:
                     ended.add(rank)
                     self._handle_death(rank, may_be_lost=rank in may_lose, survived=survived, failures=failures)
                     continue

@@ -9,9 +9,8 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 #: Every message has a ``kind``. Its raw bytes are under ``data``.
 HostMessage = dict[str, Any]
 
@@ -101,7 +100,7 @@ def answer_request(function: Callable[..., Any], request: HostMessage) -> HostMe
     return {"kind": "answer", "number": request["number"], **answer}
 
 
-def keep_in_flight(requests: Iterable[T]) -> Iterator[T]:
+def keep_in_flight[T](requests: Iterable[T]) -> Iterator[T]:
     """Yield each of the lazily made ``requests`` once the next `MAX_CHUNKS_IN_FLIGHT` are on their way."""
     started: deque[T] = deque()
     for request in requests:
@@ -111,7 +110,7 @@ def keep_in_flight(requests: Iterable[T]) -> Iterator[T]:
     yield from started
 
 
-def run_in_background(function: Callable[[], T]) -> Future[T]:
+def run_in_background[T](function: Callable[[], T]) -> Future[T]:
     """Call a function in a thread that, unlike those of an executor, does not delay the end of the process."""
     future: Future[T] = Future()
 

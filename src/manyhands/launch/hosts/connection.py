@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, BinaryIO, TypeVar, cast
+from typing import Any, BinaryIO, cast
 
 from manyhands._internal.host.system import signal_group
 from manyhands.errors import BadInput, shorten
@@ -37,8 +37,6 @@ from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.session import SESSION_VARIABLE, HostSession, OutageWatch
 from manyhands.launch.hosts.spec import HostSpec
 from manyhands.launch.supervision.processes import wait_for_exit
-
-T = TypeVar("T")
 
 #: The deadline of a request to a host that is alive: importing torch or hashing files may need a slow network disk.
 REQUEST_TIMEOUT_S = 300.0
@@ -275,10 +273,10 @@ class HostConnection:
                     self.outage.note_message()
             except TimeoutError:
                 reason = f"it has been silent for {max(MAX_SILENT_INTERVALS, self._link_timeout_s)} s"
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 last = login.read_errors().strip().rpartition("\n")[2].strip()
                 reason = "its connection has ended" + (f": {shorten(last)}" if last else "")
-            except (ValueError, LookupError, TypeError):
+            except ValueError, LookupError, TypeError:
                 reason = "something else than this version of manyhands has written to its connection"
                 break
             self._session.detach()
@@ -364,7 +362,7 @@ def ask_all(
     return results
 
 
-def call_for_all(function: Callable[[Any], T], items: Sequence[Any]) -> list[T]:
+def call_for_all[T](function: Callable[[Any], T], items: Sequence[Any]) -> list[T]:
     """Call a function for all items at once; raise one `BadInput` with the messages of all that raise one."""
     futures = [run_in_background(functools.partial(function, item)) for item in items]
     raise_problems([str(error) for future in futures if isinstance(error := future.exception(), BadInput)])

@@ -107,7 +107,7 @@ class DetachedRun:
             if "status" in record:
                 return record
             record["mirror"] = json.loads((self.out / _MIRROR).read_bytes())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             raise BadInput(f"{self.out} has no detached run. Name the --out of a command with --detach.") from None
         except (OSError, ValueError, TypeError) as e:
             raise BadInput(f"The record of the detached run, {self.out / _RECORD}, cannot be read: {e}") from None

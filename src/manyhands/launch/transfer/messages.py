@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import math
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -20,12 +20,10 @@ from torch import Tensor
 from manyhands._internal import state_tree
 from manyhands.errors import BadInput
 
-T = TypeVar("T", bound=type)
-
 _MESSAGE_TYPES: dict[str, type] = {}
 
 
-def message_type(cls: T) -> T:
+def message_type[T: type](cls: T) -> T:
     """Register a dataclass or named tuple, so that its instances keep their type when they are sent."""
     known = _MESSAGE_TYPES.get(cls.__name__, cls)
     if known.__module__ != cls.__module__:

@@ -90,7 +90,7 @@ class _AppendOnlyFile:
         if self.fd < 0:
             self.fd = memory_file.create("manyhands-live")
         offset = self.size_B
-        view = memoryview(content.numpy())  # type: ignore[arg-type]
+        view = memoryview(content.numpy())
         os.lseek(self.fd, offset, os.SEEK_SET)
         while view:
             view = view[os.write(self.fd, view) :]

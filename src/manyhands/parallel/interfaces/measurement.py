@@ -105,4 +105,4 @@ class Measurement(JsonRecord):
     def from_dict(cls, values: dict[str, Any]) -> Measurement:
         """Create a measurement from the result of `as_dict`."""
         nested = {"step_s": Spread(**values["step_s"]), "step_parts_s": StepParts(**values["step_parts_s"])}
-        return cls(**values | nested)
+        return cls(**{**values, **nested})

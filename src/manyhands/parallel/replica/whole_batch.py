@@ -150,7 +150,7 @@ class WholeBatch:
                 f"mh.gather of rows of shape {tuple(x.shape[1:])}: the workers' rows have {widths} elements, and only "
                 "rows of equal shape can be joined. Pad them to one length before."
             )
-        return GatherRowsFunction.apply(x, self, lengths)  # type: ignore[no-untyped-call, no-any-return]
+        return GatherRowsFunction.apply(x, self, lengths)  # type: ignore[no-any-return]
 
     def _normalize(self, key: int, norm: nn.Module, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not norm.training:

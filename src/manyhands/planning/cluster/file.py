@@ -409,7 +409,7 @@ def parse_measurements(entry: Any, location: EntryLocation) -> Measurements:
     when = table.get("when")
     try:
         datetime.datetime.fromisoformat(when)  # type: ignore[arg-type]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         (location / "when").reject('it is missing or is not a time; write e.g. when = "2026-11-21T19:00:00Z".')
     notes = table.get("notes", [])
     if not isinstance(notes, list) or not all(isinstance(n, str) for n in notes):

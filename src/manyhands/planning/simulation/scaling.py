@@ -7,7 +7,7 @@ import itertools
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 __all__ = ["Scaling", "ScalingCurve", "ScalingPoint"]
 #: The least speed-up from doubling the workers that is worth it: three quarters of the ideal one.
@@ -33,11 +33,8 @@ class SweepPoint(Protocol):
         """The seconds that the work takes on this number of workers."""
 
 
-PointT = TypeVar("PointT", bound=SweepPoint)
-
-
 @dataclass(frozen=True)
-class Sweep(Generic[PointT]):
+class Sweep[PointT: SweepPoint]:
     """The times of the same work at several worker counts; ``points`` is non-empty and sorted by worker count."""
 
     points: tuple[PointT, ...]

@@ -193,7 +193,7 @@ class CannonLinear(ParallelLayer):
             x = take_part(x.reshape(-1, x.shape[-1]), grid.along_rows, -1)
             x = take_part(x, grid.along_columns, 0)
         x, weight = cast_for_autocast(x, self.weight)  # type: ignore[assignment]
-        y: Tensor = _CannonLinearFunction.apply(x, weight, grid, self._sizes)  # type: ignore[no-untyped-call]
+        y: Tensor = _CannonLinearFunction.apply(x, weight, grid, self._sizes)
         if self.bias is not None:
             lo, hi = self._outputs[grid.place[0]]
             y = y + copy_to_ranks(self.bias, grid.group)[lo:hi].to(y.dtype)

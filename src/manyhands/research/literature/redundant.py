@@ -216,7 +216,7 @@ class DualLinear(ParallelLayer):
     def forward(self, x: Tensor) -> Tensor:
         """Compute this rank's output features from its input features; the last layer returns all outputs."""
         rows, weight, bias = cast_for_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
-        y: Tensor = _DualLinearFunction.apply(rows, weight, bias, self._group, self._sizes)  # type: ignore[no-untyped-call]
+        y: Tensor = _DualLinearFunction.apply(rows, weight, bias, self._group, self._sizes)
         return self._gather_outputs(y.view(*x.shape[:-1], y.shape[-1]))
 
 

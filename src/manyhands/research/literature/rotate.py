@@ -111,7 +111,7 @@ class RotatingLinear(ParallelLinear):
     def forward(self, x: Tensor) -> Tensor:
         """Compute this rank's output features from its input features; the last layer returns all outputs."""
         rows, weight, bias = cast_for_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
-        y: Tensor = _RotatingLinearFunction.apply(rows, weight, bias, self._group)  # type: ignore[no-untyped-call]
+        y: Tensor = _RotatingLinearFunction.apply(rows, weight, bias, self._group)
         return self._gather_outputs(y.view(*x.shape[:-1], y.shape[-1]))
 
 

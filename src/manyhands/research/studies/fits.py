@@ -294,7 +294,7 @@ def _fit_serial_fraction(
 def _solve_serial_fraction(means: Array, divided: Array, weights: Array) -> Array:
     """Solve for the serial fraction along the last axis, clipped to [0, 1]."""
     lost = 1 - divided
-    return np.clip((means - divided) @ (weights * lost) / (weights @ lost**2), 0.0, 1.0)
+    return np.asarray(np.clip((means - divided) @ (weights * lost) / (weights @ lost**2), 0.0, 1.0))
 
 
 # -- universal ---------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_type_hints
+from typing import Any, Literal, get_type_hints
 
 from manyhands._internal.files import atomic_path, open_atomic, parse_json
 from manyhands._internal.host.folder_lock import FolderLock
@@ -38,7 +38,6 @@ REPORT_FILE, FIGURES_DIR = "report.html", "figures"
 SCHEMA_VERSION = 4
 
 
-T = TypeVar("T")
 Status = Literal["done", "refused", "failed"]
 SUFFIXES = (".csv", ".parquet")
 
@@ -109,7 +108,7 @@ def _has_default(field: dataclasses.Field[Any]) -> bool:
     return field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
 
 
-def _build(kind: type[T], values: Mapping[str, Any]) -> T:
+def _build[T](kind: type[T], values: Mapping[str, Any]) -> T:
     """Construct a dataclass from field values; None is replaced by the field's default, if it has one."""
     defaults = {f.name for f in dataclasses.fields(kind) if _has_default(f)}  # type: ignore[arg-type]
     return kind(**{name: value for name, value in values.items() if value is not None or name not in defaults})

@@ -69,7 +69,7 @@ def read_record(attempt: Path) -> TrialRecord | None:
     """Return an attempt's result; None if it has no readable one."""
     try:
         return TrialRecord(**json.loads((attempt / RESULT_FILE).read_bytes()))
-    except (FileNotFoundError, NotADirectoryError, ValueError, TypeError):
+    except FileNotFoundError, NotADirectoryError, ValueError, TypeError:
         return None
 
 

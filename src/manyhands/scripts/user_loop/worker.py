@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, TypeVarTuple, cast, overload
+from typing import Any, cast, overload
 
 import numpy as np
 import torch
@@ -29,7 +29,7 @@ from manyhands.parallel.strategies.common.step_sync import all_gather_json
 from manyhands.scripts.user_loop import checkpoints
 from manyhands.scripts.user_loop.checkpoints import save_interrupted
 from manyhands.scripts.user_loop.coordination.async_coordinator import AsyncCoordinator
-from manyhands.scripts.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, MessageT, ReduceMessage
+from manyhands.scripts.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, ReduceMessage
 from manyhands.scripts.user_loop.coordination.sync_coordinator import SyncCoordinator
 from manyhands.scripts.user_loop.loading.batch_shares import join_rows
 from manyhands.scripts.user_loop.loading.batch_tracker import FillerUsage
@@ -52,10 +52,6 @@ from manyhands.scripts.user_loop.step_times import LoopReport
 from manyhands.scripts.user_loop.survival import PartialResults, restart_for
 from manyhands.training.json_collectives import all_gather_values
 from manyhands.training.plan import PlanEnvironment, ResolvedPlan
-
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-
 
 _PARTIAL_SUMS = (
     "each worker gets a part of the loader, so a sum over it covers only that part. worker.sum(total) gives the whole, "
@@ -160,10 +156,10 @@ class LoopWorker:
         return self.coordinator.local.run_grad(call, run, self.coordinator.get_batch_sizes())
 
     @overload
-    def prepare(self, only: T, /, *, example: Any = None) -> T: ...
+    def prepare[T](self, only: T, /, *, example: Any = None) -> T: ...
 
     @overload
-    def prepare(self, *objects: *Ts, example: Any = None) -> tuple[*Ts]: ...
+    def prepare[*Ts](self, *objects: *Ts, example: Any = None) -> tuple[*Ts]: ...
 
     def prepare(self, *objects: Any, example: Any = None) -> Any:  # type: ignore[misc]
         """Connect models, optimizers and loaders to the other workers; return them in the same order. Collective.
@@ -281,7 +277,7 @@ class LoopWorker:
         """Return whether ``flag`` is true on any worker: ``if worker.any(loss < 0.1): break``. Collective."""
         return any(call.flag for call in self._gather_messages(Event.ANY, AnyMessage(bool(flag))))
 
-    def mean(self, x: T) -> T:
+    def mean[T](self, x: T) -> T:
         """Average a number or tensor over the workers, without a gradient. Collective.
 
         Within a pass over a prepared loader, each worker counts by its samples of the current batch. After a pass
@@ -289,7 +285,7 @@ class LoopWorker:
         """
         return self._reduce(Event.MEAN, x, self.coordinator.loaders.weight_for_mean)
 
-    def sum(self, x: T) -> T:
+    def sum[T](self, x: T) -> T:
         """Sum a number or tensor over the workers: ``worker.sum(correct) / len(loader.dataset)``. Collective.
 
         If a batch has fewer samples than there are workers, some get a copy. A value about such copies alone is left
@@ -299,7 +295,7 @@ class LoopWorker:
         self.coordinator.losses.note_total(total)
         return total
 
-    def _reduce(self, event: Event, x: T, weight: float | None) -> T:
+    def _reduce[T](self, event: Event, x: T, weight: float | None) -> T:
         loaders, group = self.coordinator.loaders, self.coordinator.replicas
         fillers = loaders.find_fillers() if weight is None else FillerUsage(only=False, mixed=False)
         value = torch.as_tensor(x, dtype=torch.float64).detach().to("cpu", copy=True).contiguous()
@@ -372,7 +368,7 @@ class LoopWorker:
         self._check_open(event.name.lower())
         self.coordinator.announce(event)
 
-    def _gather_messages(self, event: Event, message: MessageT) -> list[MessageT]:
+    def _gather_messages[MessageT: tuple[Any, ...]](self, event: Event, message: MessageT) -> list[MessageT]:
         self._check_open(event.name.lower())
         return [call for call in self.coordinator.announce(event, message=message) if call is not None]
 
@@ -478,7 +474,7 @@ class LoopWorker:
         self._announce(Event.PREPARE)
         self._prepared.forget(loader)
 
-    def until_close(self, context: contextlib.AbstractContextManager[T]) -> T:
+    def until_close[T](self, context: contextlib.AbstractContextManager[T]) -> T:
         """Enter ``context``, and leave it when the worker closes; for integrations."""
         return self._closing.enter_context(context)
 
@@ -532,7 +528,7 @@ def _parse_declared_term(count: float | Tensor | None, reduction: str | None) ->
         raise BadInput("worker.backward() with count and reduction='sum': only a mean has a count. Give one of them.")
     try:
         size = float(count.detach() if isinstance(count, Tensor) else count)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         size = math.nan
     if not 0 <= size < math.inf:
         raise BadInput(f"worker.backward(count={count!r}): it is the number of values in the mean, 0 or more.")

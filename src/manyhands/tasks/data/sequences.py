@@ -118,7 +118,7 @@ class PaddingCollator:
     def _join(self, name: str, values: list[Any]) -> Tensor | list[Any]:
         try:
             rows = [torch.as_tensor(value) for value in values]
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             return values
         if not rows[0].dim():
             return torch.stack(rows)

@@ -246,7 +246,8 @@ def detach_cached_tensors(model: nn.Module) -> None:
     in each forward pass.
     """
     for module in model.modules():
-        for holder in (attributes := vars(module), *(v for v in attributes.values() if isinstance(v, dict | list))):
+        holders: list[Any] = [vars(module), *(v for v in vars(module).values() if isinstance(v, dict | list))]
+        for holder in holders:
             for key, value in list(holder.items() if isinstance(holder, dict) else enumerate(holder)):
                 if isinstance(value, torch.Tensor) and not value.is_leaf:
                     holder[key] = value.detach()

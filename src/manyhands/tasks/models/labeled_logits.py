@@ -81,7 +81,7 @@ class LabeledLogits:
         if not selected:
             return loss(outputs, target)
         trained = [p for p in self.output_layer.parameters() if p.requires_grad]
-        return _ChunkedLoss.apply(self, loss, select(target), selected.pop(), *trained)  # type: ignore[no-untyped-call]
+        return _ChunkedLoss.apply(self, loss, select(target), selected.pop(), *trained)
 
     def _run(self, model: Callable[[Any], Any], inputs: Any, target: Tensor, select: Callable[[Tensor], Tensor]) -> Any:
         def hook(layer: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -30,23 +30,24 @@ from manyhands.tasks.models import metric_functions
 from manyhands.tasks.models.accuracy import DecodedBatch
 
 Metric = Any  # a callable or an object, as above
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 #: The number of largest outputs that `top5` considers.
 TOP_K = 5
 
 
-def finalize_with(figure: Callable[..., float | None], *, higher_is_better: bool = True) -> Callable[[_F], _F]:
+def finalize_with[Function: Callable[..., Any]](
+    figure: Callable[..., float | None], *, higher_is_better: bool = True
+) -> Callable[[Function], Function]:
     """Return a decorator that gives a metric the function that turns its test set sums into the final value."""
 
-    def decorate(metric: _F) -> _F:
+    def decorate(metric: Function) -> Function:
         vars(metric).update(figure=figure, higher_is_better=higher_is_better)
         return metric
 
     return decorate
 
 
-def classification_metric(metric: _F) -> _F:
+def classification_metric[Function: Callable[..., Any]](metric: Function) -> Function:
     """Mark a metric that takes a `DecodedBatch`; it returns None for a target format that it does not support."""
     vars(metric)["of_answers"] = True
     return metric
@@ -225,7 +226,7 @@ def to_metric_sums(name: str, metric: Metric, result: Any, samples: int) -> list
     else:
         try:
             return [torch.tensor(float(result) * samples, dtype=torch.float64), torch.tensor(float(samples))]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             pass
     raise BadInput(
         f"metric {name} returned {result!r:.80}; the rule is: a metric returns a number, (total, count), or sums from "

@@ -128,7 +128,7 @@ def _get_required_parameters(factory: Callable[..., Any]) -> list[str]:
     """Return the names of a factory's required arguments, plus ``named_parameters`` if it accepts that."""
     try:
         parameters = inspect.signature(factory).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     return [p.name for p in parameters if p.default is p.empty or p.name == "named_parameters"]
 

@@ -242,7 +242,7 @@ def read_state_keys(path: Path) -> set[str] | None:
     try:
         get_regular_file_size(path, STRUCTURE_FILE)
         return set(json.loads((path / STRUCTURE_FILE).read_bytes())["state"])
-    except (OSError, DamagedFile, ValueError, LookupError, TypeError, RecursionError):
+    except OSError, DamagedFile, ValueError, LookupError, TypeError, RecursionError:
         return None
 
 

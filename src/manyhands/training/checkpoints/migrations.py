@@ -129,7 +129,7 @@ def read_run(folder: Path) -> tuple[dict[str, Any], dict[OptionKey, Any]]:
     file = folder / "plan.toml"
     try:
         tables = files.parse_toml(files.read(file))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}, {}
     return migrate(tables, file)
 

@@ -180,7 +180,9 @@ class PartWriter:
         placeholders: dict[str, dict[str, Tensor]] = {}
         for file, entries in broadcast_value(self._comm, described).items():
             placeholders[file] = {name: _make_placeholder(shape, dtype) for name, shape, dtype, _ in entries}
-            writer._writers += [(*owner, placeholders[file][name]) for name, _, _, its in entries for owner in its]
+            writer._writers += [
+                (rank, part, placeholders[file][name]) for name, *_, its in entries for rank, part in its
+            ]
         return writer, placeholders
 
     def fill(self, holes: Holes) -> None:

@@ -309,7 +309,7 @@ def drop_lines_after(path: Path, step: int) -> None:
 def _parse_step(line: str) -> float:
     try:
         return float(parse_json(line)["step"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return math.inf
 
 
@@ -325,6 +325,6 @@ def read_summary(folder: Path) -> dict[str, Any] | None:
     """Read ``summary.json``; None if it is missing or cannot be read."""
     try:
         values = parse_json(read(folder / SUMMARY))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return values if isinstance(values, dict) else None

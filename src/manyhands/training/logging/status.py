@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import gc
 import itertools
 import logging
 import os
@@ -56,8 +55,6 @@ SAMPLE_EVERY_S = 0.5
 RECENT_S, MIN_RECENT_SAMPLES = 10.0, 4
 #: How long the end of a run waits for its last report, on a disk or link that does not answer.
 LAST_REPORT_TIMEOUT_S = 5.0
-
-_COLLECTOR_LOCK = threading.Lock()  # workers may be threads, each with a reporter
 
 
 def start_status_reports(
@@ -260,7 +257,7 @@ class StatusReporter:
     def _make_record(self) -> WorkerRecord:
         is_waiting, place = False, ""
         if self._steps == self._reported_steps and not self._wake.is_set():
-            is_waiting, place = inspect_stack(_get_frame(self._trainer))
+            is_waiting, place = inspect_stack(sys._current_frames().get(self._trainer))
         self._reported_steps = self._steps
         return WorkerRecord(
             attempt=self._attempt.id,
@@ -286,21 +283,6 @@ def _subtract(later: PhaseTotals, earlier: PhaseTotals) -> PhaseTotals | None:
         return None
     # Exchanges on other threads may overlap a step, and so leave less than nothing for its computation.
     return PhaseTotals(*(max(x - y, 0) for x, y in zip(vars(later).values(), vars(earlier).values(), strict=True)))
-
-
-def _get_frame(thread: int) -> FrameType | None:
-    """Return the innermost frame of another thread."""
-    with _COLLECTOR_LOCK:
-        collects = gc.isenabled()
-        gc.disable()  # in Python 3.11, a collection inside this call can deadlock (cpython#106883)
-        try:
-            innermost = frame = sys._current_frames().get(thread)
-            while frame is not None:  # the objects of its callers are made on demand, with the same risk
-                frame = frame.f_back
-            return innermost
-        finally:
-            if collects:
-                gc.enable()
 
 
 def inspect_stack(frame: FrameType | None) -> tuple[bool, str]:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import UnionType
-from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, Literal, cast, get_args, get_origin, get_type_hints
 
 from manyhands._internal.files import parse_json, read
 from manyhands._internal.host import system
@@ -30,8 +30,6 @@ MAX_ERROR_LENGTH = 600
 #: ``done``: this worker has taken its last step. The later states are those of the whole run; it is ``starting`` again
 #: when it has been handed to a larger group.
 WorkerState = Literal["running", "done", "finished", "interrupted", "failed", "starting"]
-
-RecordT = TypeVar("RecordT", "AttemptRecord", "WorkerRecord")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,15 +120,15 @@ def write_record(folder: Path, record: AttemptRecord | WorkerRecord) -> bool:
     return True
 
 
-def read_record(kind: type[RecordT], path: Path) -> RecordT | None:
+def read_record[RecordT: (AttemptRecord, WorkerRecord)](kind: type[RecordT], path: Path) -> RecordT | None:
     """Read a record; return None if the file is missing or damaged."""
     try:
         return parse_record(kind, read(path))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 
-def parse_record(kind: type[RecordT], text: str) -> RecordT:
+def parse_record[RecordT: (AttemptRecord, WorkerRecord)](kind: type[RecordT], text: str) -> RecordT:
     """Parse a record, ignoring unknown keys; raise `ValueError` if a field is missing or has another type."""
     return cast(RecordT, _convert(kind, parse_json(text)))
 

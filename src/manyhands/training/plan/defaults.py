@@ -168,7 +168,7 @@ def _split_options(role: str, call: ParsedCall) -> tuple[dict[str, Any], dict[st
     rules = ROLES[role]
     try:
         parameters = list(inspect.signature(rules.registry.load(call.name)).parameters.values())
-    except (BadInput, TypeError, ValueError):  # ``auto``, or a wrong name, which is reported where the spec is built
+    except BadInput, TypeError, ValueError:  # ``auto``, or a wrong name, which is reported where the spec is built
         return dict(call.kwargs), {}
     own = [p for p in parameters if p.name not in rules.leading]
     given = dict(zip((p.name for p in own), call.args, strict=False)) | call.kwargs

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import Any
 
 from manyhands._internal import number_checks
 from manyhands._internal.grammar import parse_call
@@ -90,7 +91,7 @@ def resolve(plan: Plan, facts: PlanEnvironment) -> PlanResolution:
     threads = plan.threads or facts.cores_per_worker(workers)
     equally = not strategy.uses_whole_batch and not parse_proportions(plan.shares)
     notes += _iter_plan_notes(facts, workers, threads, replicas, equally=equally)
-    choices = {
+    choices: dict[str, Any] = {
         "strategy": strategy.resolve(setting),
         "mesh": mesh,
         "workers": workers,

@@ -19,7 +19,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -30,7 +30,6 @@ from manyhands.tasks.data.loaders.data_loader import LoaderDataset
 from manyhands.tasks.data.stream import UNKNOWN_LENGTH, BatchShard, SampleStream
 from manyhands.training.sampling.proportions import Proportions
 
-T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
@@ -286,7 +285,7 @@ def _as_tensor(numbers: list[object]) -> object:
     return torch.tensor(numbers, dtype=torch.int64) if all(type(n) is int for n in numbers) else numbers
 
 
-def iter_with_last_flag(items: Iterable[T]) -> Iterator[tuple[T, bool]]:
+def iter_with_last_flag[T](items: Iterable[T]) -> Iterator[tuple[T, bool]]:
     """Yield each item, and whether it is the last.
 
     >>> list(iter_with_last_flag("ab"))

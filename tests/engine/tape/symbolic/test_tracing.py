@@ -185,7 +185,7 @@ def test_random_views_equal_those_of_torch():
         sizes, *others = random.Random(seed).sample(grid, 16)
         try:
             static = Trace(lambda *args, seed=seed: take_random_views(seed, *args), sizes, is_symbolic=False)
-        except (RuntimeError, IndexError):
+        except RuntimeError, IndexError:
             continue
         trace = Trace(static.step, sizes)
         for other in [sizes, *filter(trace.accepts, others)]:

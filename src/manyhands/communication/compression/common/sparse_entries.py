@@ -95,7 +95,7 @@ def find_top_k(x: NDArray[Any], k: int) -> NDArray[np.int64]:
         candidates = np.arange(n)
     magnitudes = np.abs(x[candidates])
     chosen = np.argpartition(magnitudes, magnitudes.size - k)[magnitudes.size - k :]
-    return np.sort(candidates[chosen])
+    return np.asarray(np.sort(candidates[chosen]))
 
 
 def pack(indices: NDArray[np.int64], values: NDArray[Any]) -> Tensor:

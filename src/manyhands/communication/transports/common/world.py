@@ -16,7 +16,7 @@ import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -32,10 +32,7 @@ class _RankInfo(Protocol):
     step: int | None
 
 
-Comm = TypeVar("Comm", bound=_RankInfo)
-
-
-class World(ABC, Generic[Comm]):
+class World[Comm: _RankInfo](ABC):
     """Base class that runs all ranks inside one process and defines how they block on and wake each other."""
 
     #: Seconds from the release of a lock until the next rank continues; 0 where clocks are real and include it.

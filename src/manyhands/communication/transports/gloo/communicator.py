@@ -270,7 +270,7 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
             return [gloo.create_device(hostname=self._address) if self._address else gloo.create_default_device()]
         try:
             return [gloo.create_device(interface=name) for name in interfaces.split(",")]
-        except (RuntimeError, ValueError):
+        except RuntimeError, ValueError:
             raise BadInput(
                 f"GLOO_SOCKET_IFNAME={interfaces}: it lists full names of network interfaces that have an address. "
                 f"Leave it out, or choose from {_list_interfaces()}."

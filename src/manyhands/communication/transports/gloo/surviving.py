@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import ClassVar, NamedTuple, NoReturn, TypeVar
+from typing import ClassVar, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
@@ -37,8 +37,6 @@ from manyhands.communication.transports.gloo.communicator import NETWORK_TIMEOUT
 from manyhands.communication.transports.torch_distributed.communicator import dist
 from manyhands.communication.transports.torch_distributed.store_board import StoreCounters
 from manyhands.errors import CommunicationError, PeerLost
-
-T = TypeVar("T")
 
 #: New groups in a row that have neither lost a rank nor finished an operation.
 MAX_FRUITLESS_GROUPS = 4
@@ -192,7 +190,7 @@ class SurvivingCommunicator(ExternalCommunicator):
                 self.lost_ranks += new
                 self.on_loss(new)
 
-    def run_on_survivors(self, function: Callable[[Communicator], T]) -> T:
+    def run_on_survivors[T](self, function: Callable[[Communicator], T]) -> T:
         while True:
             if (generation := self._seen_generation) == self._generation:  # otherwise others have tried it and failed
                 with self._outlast_failure():

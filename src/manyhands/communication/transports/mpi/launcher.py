@@ -78,6 +78,6 @@ def _version(program: str) -> str:
             timeout=VERSION_TIMEOUT_S,
             check=False,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return answer.stdout.decode(errors="replace")

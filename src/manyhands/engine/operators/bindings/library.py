@@ -113,7 +113,7 @@ def find_blas() -> ctypes.Array[ctypes.c_void_p] | None:
     try:
         scope = ctypes.CDLL(EXTENSION_PATH)
         return (ctypes.c_void_p * 2)(*(ctypes.cast(scope[name], ctypes.c_void_p) for name in names))
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
 
 

@@ -19,7 +19,7 @@ from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from time import perf_counter
 from types import ModuleType
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, overload
 
 from manyhands._internal.torch_compat.tensors import dict_version
 from manyhands.engine.operators.bindings import kernels, library
@@ -37,7 +37,6 @@ Operation = enum.IntEnum(
     "SAME_BLOCKS RUN LET SET ADD PUT COPY COPY_BLOCKS UPDATE",
     start=0,
 )
-T = TypeVar("T")
 _OBJECTS = None, True, False, tuple, list, slice, float, "start", "stop", "step"
 _MAX_INTEGER = 2**60
 #: The number of each `local` by its name, in all tables.
@@ -151,9 +150,9 @@ class _Fields:
 
 
 @overload
-def fields(owner: T) -> T: ...
+def fields[T](owner: T) -> T: ...
 @overload
-def fields(owner: Any, kind: Callable[..., T]) -> T: ...
+def fields[T](owner: Any, kind: Callable[..., T]) -> T: ...
 def fields(owner: Any, kind: object = None) -> Any:
     """Return a proxy for an object, or for a row that gives one of a ``kind``. Each of its attributes is the row
     that reads the real one, so a type checker sees the name: ``fields(tape).position``.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
 from torch import nn
 from torch.nn.utils import parametrize
@@ -16,8 +16,6 @@ from manyhands.engine.operators import drop_ins
 from manyhands.engine.operators.common.user_code import find_patched_function, find_user_method
 from manyhands.engine.operators.operator import TORCH, Operator
 from manyhands.errors import BadInput, UnknownName
-
-Model = TypeVar("Model", bound=nn.Module)
 
 
 @functools.cache
@@ -35,7 +33,7 @@ def get_torch_class(module: nn.Module) -> type[nn.Module]:
     return module.replaces if isinstance(module, Operator) and type(module) in _get_operator_classes() else type(module)
 
 
-def has_torch_class(module: nn.Module, kind: type[Model]) -> TypeGuard[Model]:
+def has_torch_class[Model: nn.Module](module: nn.Module, kind: type[Model]) -> TypeGuard[Model]:
     """Return whether ``module`` is exactly of the torch class ``kind``, or is the operator that replaces it."""
     return get_torch_class(module) is kind
 
@@ -83,7 +81,7 @@ def set_algorithms(model: nn.Module, algorithms: Mapping[str, str]) -> None:
             make_operator(layers[name]).set_algorithm(algorithm)
 
 
-def restore(model: Model) -> Model:
+def restore[Model: nn.Module](model: Model) -> Model:
     """Turn the operators of a model into torch's modules again, e.g. for TorchScript or torch's quantization."""
     check_model(model)
     for module in model.modules():

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from manyhands.engine.operators.common.class_swap import Model, find_replaceable_layers, make_operator, set_algorithms
+from torch import nn
+
+from manyhands.engine.operators.common.class_swap import find_replaceable_layers, make_operator, set_algorithms
 from manyhands.engine.operators.tuning.selection import tune
 from manyhands.errors import BadInput
 
 
-def replace(
+def replace[Model: nn.Module](
     model: Model, *inputs: Any, workspace: str | int | None = None, algorithms: Mapping[str, str] | None = None
 ) -> Model:
     """Turn a model's linear, convolutional and recurrent layers into operators, in place.

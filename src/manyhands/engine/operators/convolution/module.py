@@ -143,7 +143,7 @@ def analyze_call(input: Any, weight: Any, bias: Tensor | None, settings: tuple[A
     layouts = input.shape, input.stride(), weight.shape, weight.stride()
     try:
         return _build_conv_call(*layouts, *settings, torch.get_num_threads())
-    except (TypeError, ValueError):  # a setting is no pair of integers; torch accepts some of those
+    except TypeError, ValueError:  # a setting is no pair of integers; torch accepts some of those
         return None
 
 

@@ -113,7 +113,7 @@ def run_layer(
         return reference(mode, x, h0, c0, w_ih, w_hh, b_ih, b_hh)
     inputs = (x, h0, c0, w_ih, w_hh, b_ih, b_hh)
     keep = torch.is_grad_enabled() and any(t is not None and t.requires_grad for t in inputs)
-    y, h, c = _TritonLayerFunction.apply(mode, keep, *inputs)  # type: ignore[no-untyped-call]
+    y, h, c = _TritonLayerFunction.apply(mode, keep, *inputs)
     return y, h, c
 
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from fractions import Fraction
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -45,8 +45,6 @@ from manyhands.engine.operators.recurrence.rule import choose_native_algorithm, 
 from manyhands.engine.operators.recurrence.stack import GATES, StackShape
 from manyhands.engine.operators.recurrence.through_time import hide_from_compiler, needs_gradients, run_through_time
 from manyhands.errors import BadInput
-
-Model = TypeVar("Model", bound=nn.Module)
 
 
 class Recurrent(Operator, nn.RNNBase):
@@ -212,7 +210,7 @@ class RNN(Recurrent, nn.RNN):
     replaces = nn.RNN
 
 
-def recurrent(model: Model, memory: str | float | None) -> Model:
+def recurrent[Model: nn.Module](model: Model, memory: str | float | None) -> Model:
     """Make a model's LSTM, GRU and RNN modules backpropagate within ``memory`` together, in place. None lifts it.
 
     They share the budget in proportion to their gates. For another division, call this on each of them. The budget

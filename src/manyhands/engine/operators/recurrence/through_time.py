@@ -48,7 +48,7 @@ def run_through_time(
         inputs = (x, *states, *weights[index * count : (index + 1) * count])
         run = _LayerGroupCall(group, method, schedule, usage or BudgetUsage())
         if needs_gradients(inputs):
-            x, *final = _ThroughTimeFunction.apply(run, *inputs)  # type: ignore[no-untyped-call]
+            x, *final = _ThroughTimeFunction.apply(run, *inputs)
         else:
             x, *final = run.forward(inputs, keep=False)[0]
         finals.append(final)

@@ -151,7 +151,7 @@ class Executable:
         self._relocations = pointers.T.copy()  # with each offset itself, once the sizes are bound
         offsets = self._relocations[:, 1], slice(None), pointers[1]
         #: The arrays that `bind` writes, each with its places and their indices in the table.
-        self._targets = [
+        self._targets: list[tuple[Any, ...]] = [
             x for x in ((self._words, *integers), (self._words.view(np.float64), *floats), offsets) if len(x[2])
         ]
         words, relocations, addresses = map(torch.from_numpy, (self._words, self._relocations, self._addresses))
@@ -326,7 +326,7 @@ class Executable:
         if letters is None:
             letters = "".join(["d" if isinstance(x, (float, Real)) else "q" for x in kernel.arguments])
         letters = "q" * HEAD_WORDS + letters.replace("P", "q")
-        words = [address, len(letters), kernel.threads, *kernel.arguments]
+        words: list[Any] = [address, len(letters), kernel.threads, *kernel.arguments]
         first = len(self._encoded) // 8
         for index, x in enumerate(words):
             if (kind := type(x)) is int:

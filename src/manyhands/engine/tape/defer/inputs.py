@@ -363,4 +363,5 @@ class StepInputs:
     def plan_reset(self) -> WalkerRow:
         """Return the row that releases this step's tensors."""
         of_writes = (self.pending, self.storages, self.written_storages) if self._transcript.written else ()
-        return w.do(*(w.call(x.clear) for x in (self.bound, self.ids, *of_writes)))
+        containers: list[Any] = [self.bound, self.ids, *of_writes]
+        return w.do(*(w.call(x.clear) for x in containers))

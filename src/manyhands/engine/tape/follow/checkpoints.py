@@ -37,7 +37,7 @@ class SuspendableFollower(Protocol):
 
 def follow_checkpoint(
     follower: SuspendableFollower, open_checkpoint: functools.partial[Any], number: int
-) -> Generator[None, None, None]:
+) -> Generator[None]:
     """Yield once, while the function runs. ``open_checkpoint`` returns torch's generator that does the same."""
     with follower.suspend(CHECKPOINT) as is_free, contextlib.ExitStack() as stack:
         if not is_free or saved_tensors_hooks():

@@ -124,7 +124,7 @@ def _list_read_tensors(step: FollowedStep, func: Any, args: Sequence[Any], kwarg
 
 def _describe_call(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Hashable:
     """Return a key for a call that leaves out sizes and numbers."""
-    kinds = [
+    kinds: list[Any] = [
         (x.dtype, x.requires_grad, not x.dim()) if isinstance(x, Tensor) else x if type(x) is bool else type(x)
         for x in flatten((*args, *kwargs.values()))
     ]

@@ -189,7 +189,7 @@ def _read_attribute(owner: Any, name: str) -> Any:
 
 
 def _list_variables(step: dis.Instruction) -> tuple[str, ...]:
-    """Return the local variables of a step, which may be two from Python 3.13 on."""
+    """Return the local variables of a step, which may be two."""
     return step.argval if type(step.argval) is tuple else (step.argval,)
 
 

@@ -92,7 +92,7 @@ class SizeSpace:
         """Return whether ``x >= 0`` in the recorded step, and guard that."""
         x = self.simplify(x)
         if not isinstance(x, Size):
-            return x >= 0
+            return bool(x >= 0)
         guarded = x if x.value >= 0 else -1 - x
         if guarded.lowest < 0 and guarded.terms.get((), 0) < MAX_SIZE:
             self.guards[Guard(guarded, ">=")] = None
@@ -112,7 +112,7 @@ class SizeSpace:
         """Return whether ``x == 0`` in the recorded step, and guard that. If so, `simplify` may drop a symbol."""
         x = self.simplify(x)
         if not isinstance(x, Size):
-            return x == 0
+            return bool(x == 0)
         if not x.value:
             self.guards[Guard(x, "==")] = None
             self._solve(x)

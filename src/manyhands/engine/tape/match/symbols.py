@@ -91,7 +91,7 @@ class StepShapes:
             sizes = self.sizes[: stage.start] + new
             if min(new) < MIN_SYMBOL or max(new) > MAX_SYMBOL or not all(stage.check(sizes)):
                 return False
-        except (LookupError, ZeroDivisionError):  # arguments of another kind, or a guard that relies on a failed one
+        except LookupError, ZeroDivisionError:  # arguments of another kind, or a guard that relies on a failed one
             return False
         del self.sizes[stage.start :]
         results = []

@@ -56,7 +56,7 @@ class AgentLink:
             while not answer and time.monotonic() < deadline:
                 try:
                     message = self._channel.receive(self._patience)
-                except (EOFError, ValueError, TimeoutError):
+                except EOFError, ValueError, TimeoutError:
                     raise ConnectionError("the connection has ended or gone silent") from None
                 if message["kind"] == "answer":
                     self._unanswered.popleft().update(message)

@@ -148,7 +148,7 @@ class FileTree:
     def _read_state(self, name: str) -> FileVersion:
         try:
             return self._describe(name, os.stat(name, follow_symlinks=name in self.singles))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return NO_FILE
 
     def accepts(self, name: str, version: FileVersion) -> bool:

@@ -9,9 +9,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NamedTuple
 
 #: The contents that are no checksum. That of a link goes on with its target.
 ABSENT, FOLDER, LINK = "", "/", "->"
@@ -63,7 +61,7 @@ def parse_listing(document: Mapping[str, Sequence[Any]]) -> Listing:
     return {name: version for name, version in versions.items() if _CONTENT.fullmatch(version.content)}
 
 
-def group_offers(listings: Iterable[tuple[T, Listing]]) -> dict[str, list[tuple[T, FileVersion]]]:
+def group_offers[T](listings: Iterable[tuple[T, Listing]]) -> dict[str, list[tuple[T, FileVersion]]]:
     """Return for each name who offers which version of it."""
     offers = defaultdict(list)
     for source, listing in listings:

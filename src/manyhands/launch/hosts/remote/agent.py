@@ -130,7 +130,7 @@ class HostAgent:
                 heard_at = time.monotonic()
                 if request["kind"] != "heartbeat":
                     self._handle(request)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             # A machine that is back with another address resets its old connection.
             return time.monotonic() - heard_at < MIN_OUTAGE_S
         finally:

@@ -62,7 +62,7 @@ def serve(descriptor: int, entry: str, command: str) -> NoReturn:
         starter.preload(entry, command)
         processes.set_killed_with_parent(False)
         starter.run()
-    except (OSError, EOFError):
+    except OSError, EOFError:
         pass
     except BaseException:
         traceback.print_exc()

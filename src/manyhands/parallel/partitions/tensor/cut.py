@@ -104,7 +104,7 @@ class NativeShardReplica(DataReplica):
     """
 
     def __init__(self, model: nn.Module, *args: Any, **options: Any) -> None:
-        super().__init__(model, *args, **options | {"engine": "eager"})
+        super().__init__(model, *args, **{**options, "engine": "eager"})
         self._native_blocks = NativeBlocks(model, find_unhooked_gradient)
         blocks = nn.ModuleList(self._native_blocks.attach_model(model))
         self._native_blocks.ignored = {id(p) for name, p in model.named_parameters() if name not in self.blocks}

@@ -206,7 +206,7 @@ class ColumnLinear(ParallelLinear):
             return self._gather_outputs(self._multiply(_sum_gradient(x, self._group), self.bias))
         # With more dims the function would return a view, which autograd does not let the model change in place.
         cast = cast_for_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
-        y = _ColumnLinearFunction.apply(*cast, self._group)  # type: ignore[no-untyped-call]
+        y = _ColumnLinearFunction.apply(*cast, self._group)
         return self._gather_outputs(y.view(*x.shape[:-1], self.out_features))
 
 

@@ -267,10 +267,10 @@ class _OperatorTracer(EagerDispatchMode):
                 table: Any = own_parameters(module)
                 table.update({name: parameters[id(p)] for name, p in table.items() if p is not None})
                 own_buffers(module).update(_map_leaves(self._hollow.replace, Tensor, dict(own_buffers(module))))
-        arguments = _map_leaves(lambda x: self._hollow.replace(x.clone()), Tensor, arguments)
-        for x in list_tensors(arguments):
+        hollow: tuple[Any, ...] = _map_leaves(lambda x: self._hollow.replace(x.clone()), Tensor, arguments)
+        for x in list_tensors(hollow):
             self._register(x, TensorOrigin.LEARNED if x.requires_grad else TensorOrigin.CONSTANT)
-        return arguments
+        return hollow
 
     def drop_hollow_activations(self) -> contextlib.AbstractContextManager[Any]:
         """Return a context in which autograd keeps no hollow tensors, whose address space counts against a limit."""

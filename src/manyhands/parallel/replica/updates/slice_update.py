@@ -154,7 +154,7 @@ def pack(key: str, value: Any) -> dict[str, Tensor]:
     tensors: list[Tensor] = []
     try:
         text = json.dumps(_jsonable(value, tensors)).encode()
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return {f"{key}{UNSTORABLE_SUFFIX}": torch.ones(())}
     return {
         f"{key}{PACKED_SUFFIX}": torch.frombuffer(bytearray(text), dtype=torch.uint8),

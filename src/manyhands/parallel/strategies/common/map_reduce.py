@@ -22,15 +22,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from manyhands.communication.reduction import reduce_into
 from manyhands.parallel.interfaces import from_wire, to_wire
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,7 +69,7 @@ def average_models(results: Iterable[tuple[int, Mapping[str, Any]]], tasks: int)
     return mean
 
 
-def _select_one_per_task(results: Iterable[tuple[int, T]], tasks: int) -> list[T]:
+def _select_one_per_task[T](results: Iterable[tuple[int, T]], tasks: int) -> list[T]:
     """Return the first result of each task, in task order."""
     by_task: dict[int, T] = {}
     for task, result in results:

@@ -29,7 +29,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -41,8 +41,6 @@ from manyhands.errors import DamagedPayload, PeerLost, Problem
 from manyhands.parallel.interfaces import Batch, Exchange, Partners, PlanContext, Replica, Strategy, Traffic
 from manyhands.parallel.strategies.common.independent import IndependentWorker
 from manyhands.parallel.strategies.common.option_checks import check_choice, check_integer_option
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -225,7 +223,7 @@ class NeighborWorker(IndependentWorker):
         tally.messages += sent
         tally.sent_B += sent * vector.nbytes
 
-    def _try_on_edge(self, i: int, peer: int, do: Callable[[], T]) -> T | None:
+    def _try_on_edge[T](self, i: int, peer: int, do: Callable[[], T]) -> T | None:
         """Run a communication call with a neighbor and return its result; None if the neighbor is or becomes lost."""
         if peer in self.broken[i]:
             return None

@@ -29,7 +29,6 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
 
 from manyhands._internal.probe import map_state, probe
 from manyhands._internal.tensor_trees import list_tensors
@@ -365,6 +364,8 @@ def count_flops(
     packet: Any, name: str, args: Any, kwargs: Any, out: Any, operands: list[Tensor], results: list[Tensor]
 ) -> int:
     """Count an operator's FLOPs; a multiply-add counts as two."""
+    from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count  # loads Triton
+
     if packet in flop_registry:
         return int(flop_registry[packet](*args, **kwargs, out_val=out))
     if name == _ATTENTION:

@@ -141,7 +141,7 @@ class CacheLineProbe:
             return None
         try:
             latency_s = run_measurement(self._team, ping_pong)[0]
-        except (CommunicationError, WorkerFailed):  # the calibration continues without a probe
+        except CommunicationError, WorkerFailed:  # the calibration continues without a probe
             self._team.close()
             self._team = None
             return None
@@ -163,7 +163,7 @@ def ping_pong(member: WorkerContext) -> float:
     a round trip takes milliseconds and is useless, so an attempt ends after `ATTEMPT_TIMEOUT_S`.
     """
     comm = member.comm
-    words = memoryview(comm.allocate(3 * _WORDS_PER_LINE, torch.int64, common=True).numpy())  # type: ignore[arg-type]
+    words = memoryview(comm.allocate(3 * _WORDS_PER_LINE, torch.int64, common=True).numpy())
     best = math.inf
     sequence = 0
     for attempt in range(1, ATTEMPTS + 1):

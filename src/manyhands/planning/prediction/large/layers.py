@@ -15,7 +15,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -52,7 +52,6 @@ from manyhands.tasks.models import losses
 from manyhands.training.partitioning import make_workload
 from manyhands.training.task import Task, format_spec
 
-_T = TypeVar("_T")
 _CACHES: weakref.WeakKeyDictionary[nn.Module, dict[object, Any]] = weakref.WeakKeyDictionary()
 KEPT_LAYERS = 3
 #: A module with more than this fraction of the parameters is divided into layers, if it has submodules.
@@ -111,11 +110,11 @@ class LayerTracer:
         key = "trace", self.size, self.rules, samples, precision, str(self.task.loss)
         return self._cache(key, lambda: self._trace(self.get_shard(), samples, precision))
 
-    def _cache(self, key: object, compute: Callable[[], _T]) -> _T:
+    def _cache[T](self, key: object, compute: Callable[[], T]) -> T:
         cache = _CACHES.setdefault(self.model, {})
         if key not in cache:
             cache[key] = compute()
-        value: _T = cache[key]
+        value: T = cache[key]
         return value
 
     def _choose_short_model(self) -> ShortModel:

@@ -18,7 +18,7 @@ import platform
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -105,7 +105,6 @@ class DatasetMemory:
     peak_B: int
 
 
-_Result = TypeVar("_Result", ProcessMemory, DatasetMemory)
 _PROCESSES = Cache[ProcessMemory](
     "memory", encode=dataclasses.asdict, decode=lambda x: ProcessMemory(**x), in_memory=True
 )
@@ -138,15 +137,15 @@ def get_dataset_memory(data: str, folder: str | None, fingerprint: str) -> Datas
     )
 
 
-def _load_or_measure(
-    cache: Cache[_Result],
+def _load_or_measure[Result: (ProcessMemory, DatasetMemory)](
+    cache: Cache[Result],
     name: str,
     job: Callable[..., Any],
     *,
     arguments: tuple[str, ...] = (),
     transport: str,
     size: int,
-) -> _Result:
+) -> Result:
     """Return the entry ``name`` of ``cache``; if it is missing, ``size`` new workers measure it with ``job``."""
     key = f"{name} | 6, {', '.join(get_versions().values())}, {platform.release()}, {get_processor_name()}"
     result = cache.load(key)

@@ -131,7 +131,7 @@ def _measure_slowdown_once(baselines: Baselines, threads: int, co_runners: int) 
     try:
         with start_worker_group(choose_process_transport(), co_runners, threads=threads) as workers:
             return statistics.median(run_measurement(workers, measure_slowdown_in_worker, baselines))
-    except (WorkerFailed, CommunicationError):
+    except WorkerFailed, CommunicationError:
         return 1.0
 
 

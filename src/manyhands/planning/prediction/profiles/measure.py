@@ -7,7 +7,7 @@ decisions that all ranks must share (how many rounds, when to stop) are based on
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,10 +20,8 @@ from manyhands.parallel.strategies.common.step_sync import all_gather_rows
 #: Time that every job is allowed, for loading code, allocating tensors and warming up.
 BASE_TIMEOUT_S = 60.0
 
-Result = TypeVar("Result")
 
-
-def run_measurement(
+def run_measurement[Result](
     workers: WorkerGroup, job: Callable[..., Result], *arguments: Any, extra_s: float = 0.0
 ) -> list[Result]:
     """Run ``job`` on every worker and return the results by rank; time out after `BASE_TIMEOUT_S` + ``extra_s``."""

@@ -158,7 +158,7 @@ def _parse_mesh_option(text: Any) -> Mesh:
         return Mesh()
     try:
         return text if isinstance(text, Mesh) else parse_mesh(text)
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         raise BadInput(f"mesh {text!r}: the form is axis=extent,axis=extent, e.g. tensor=2.") from None
 
 

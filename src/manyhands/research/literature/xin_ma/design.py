@@ -103,7 +103,7 @@ def build_xin_ma_study(most: int | None = None, *, quick: bool = False) -> Study
         *_build_noise_grids(size),
         *(_build_learning_grids(size) if size.learning_epochs else ()),
     ]
-    allowed = [grid for grid in grids if most is None or grid.factors["plan.workers"][0] <= most]
+    allowed = [grid for grid in grids if most is None or int(grid.factors["plan.workers"][0]) <= most]
     return Study(
         "xin-ma",
         task={"data": size.data},

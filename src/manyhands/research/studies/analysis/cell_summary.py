@@ -26,7 +26,6 @@ import math
 import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from manyhands._internal.grouping import group_by
 from manyhands._internal.reports.formatting import format_count
@@ -36,9 +35,6 @@ from manyhands.research.studies.analysis.primary_metric import MetricName, get_f
 from manyhands.research.studies.fits import CannotFit, Estimate, bootstrap, bootstrap_ratio
 from manyhands.research.studies.grid import BATCH_PER_WORKER, Cell
 from manyhands.research.studies.store import Row, Status
-
-_K = TypeVar("_K")
-_Times = TypeVar("_Times", Spread, StepParts)
 
 #: Fields in which a plan may differ from its base: they are what is compared.
 _COMPARED_PLAN_FIELDS = ("strategy", "workers", "threads", "transport", "mesh", "shard")
@@ -261,7 +257,7 @@ def pair_step_times(line: CellSummary, base: CellSummary) -> list[tuple[float, f
     return [(line_s[n], base_s[n]) for n in prefer_undisturbed(both, line.noisy_repeats | base.noisy_repeats)]
 
 
-def prefer_undisturbed(runs: Sequence[_K], noisy: Collection[_K]) -> list[_K]:
+def prefer_undisturbed[K](runs: Sequence[K], noisy: Collection[K]) -> list[K]:
     """Drop the runs that background load slowed (``noisy``), unless fewer than two would remain."""
     undisturbed = [run for run in runs if run not in noisy]
     return undisturbed if len(undisturbed) >= 2 else list(runs)
@@ -275,7 +271,7 @@ def _median(values: Iterable[float | None]) -> float | None:
     return statistics.median(known) if known else None
 
 
-def compute_field_medians(records: Sequence[_Times]) -> _Times:
+def compute_field_medians[Times: (Spread, StepParts)](records: Sequence[Times]) -> Times:
     """Combine timing dataclasses into one that holds the median of each field."""
     columns = zip(*map(dataclasses.astuple, records), strict=True)
     return type(records[0])(*map(statistics.median, columns))

@@ -11,7 +11,7 @@ import math
 import statistics
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from manyhands._internal.grouping import find_varying_keys, group_by, group_pairs
 from manyhands._internal.reports.formatting import format_count
@@ -25,7 +25,6 @@ from manyhands.research.studies.store import Row
 
 #: Identifies one run of a plan: its seed and its round.
 RunKey = tuple[int, int]
-_V = TypeVar("_V")
 
 #: With this many seeds, intervals are over their means. With two, Student's t is 12.7: too wide to show anything.
 MIN_SEEDS = 3
@@ -166,7 +165,7 @@ class PlanStats:
         """The keys of the training runs that background load on the machine slowed."""
         return frozenset(run for run, row in self.rows.items() if row.noisy)
 
-    def filter_undisturbed(self, values: Mapping[RunKey, _V]) -> dict[RunKey, _V]:
+    def filter_undisturbed[V](self, values: Mapping[RunKey, V]) -> dict[RunKey, V]:
         """Drop the values of runs slowed by background load, unless fewer than two would remain."""
         return {run: values[run] for run in prefer_undisturbed(list(values), self.noisy)}
 

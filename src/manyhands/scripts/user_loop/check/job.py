@@ -73,7 +73,8 @@ def run_job(member: WorkerContext, job: CheckJob, weights_folder: str = "") -> I
         has_joined=False,
         keeps_own_buffers=False,
     )
-    settings = RecorderSettings(**job["settings"] | ({"weights_folder": weights_folder} if weights_folder else {}))
+    changes: dict[str, Any] = {"weights_folder": weights_folder} if weights_folder else {}
+    settings = RecorderSettings(**job["settings"] | changes)
     recorder = UpdateRecorder(trace, settings, rank=comm.rank, on_complete=lambda done: member.report({"trace": done}))
     outputs = OutputRecorder(trace, recorder.get_phase)
     neutralizer = Neutralizer(trace["features"])

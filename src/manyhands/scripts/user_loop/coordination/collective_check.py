@@ -25,7 +25,6 @@ from manyhands.scripts.user_loop.coordination.messages import (
     MESSAGE_TYPES,
     EmptyMessage,
     Event,
-    MessageT,
     decode_messages,
     encode_message,
 )
@@ -78,7 +77,9 @@ class AnnouncementChannel:
         """All-gather one number from each worker, in rank order. Collective."""
         return [first for first, *_ in self.gather_rows([value])]
 
-    def gather_messages(self, kind: type[MessageT], message: MessageT | None) -> list[MessageT | None]:
+    def gather_messages[MessageT: tuple[Any, ...]](
+        self, kind: type[MessageT], message: MessageT | None
+    ) -> list[MessageT | None]:
         """Return all workers' messages in rank order; None for a worker that has none. Collective."""
         rows = self.gather_rows([False] if message is None else [True, *encode_message(message)])
         return decode_messages(kind, rows, header=[True])
@@ -106,7 +107,9 @@ class CallArbiter:
     def announce(self, event: Event, index: int = 0) -> list[EmptyMessage | None]: ...
 
     @overload
-    def announce(self, event: Event, index: int = 0, message: MessageT = ...) -> list[MessageT | None]: ...
+    def announce[MessageT: tuple[Any, ...]](
+        self, event: Event, index: int = 0, message: MessageT = ...
+    ) -> list[MessageT | None]: ...
 
     def announce(self, event: Event, index: int = 0, message: Any = _NO_MESSAGE) -> list[Any]:
         """Announce this worker's next collective call and wait for the others, taking part in their calls meanwhile.

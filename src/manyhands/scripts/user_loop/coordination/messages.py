@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum, auto
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from manyhands.scripts.user_loop.losses.reader import LossMessage
 
@@ -154,8 +154,6 @@ class GatherMessage(NamedTuple):
     evaluation: float  # see `BatchTracker.identify_evaluation`
 
 
-MessageT = TypeVar("MessageT", bound=tuple[Any, ...])
-
 #: The type of each event's message; a worker also decodes those of events that only others have announced.
 MESSAGE_TYPES: dict[Event, type[tuple[Any, ...]]] = dict.fromkeys(Event, EmptyMessage) | {
     Event.ORDER: EpochStartMessage,
@@ -183,7 +181,9 @@ def encode_message(message: tuple[Any, ...]) -> Sequence[float]:
     return message
 
 
-def decode_messages(kind: type[MessageT], rows: list[list[float]], *, header: list[float]) -> list[MessageT | None]:
+def decode_messages[MessageT: tuple[Any, ...]](
+    kind: type[MessageT], rows: list[list[float]], *, header: list[float]
+) -> list[MessageT | None]:
     """Decode one message from each worker's list of numbers; None for a list that does not start with ``header``.
 
     A row may be longer than its message. The ``numbers`` of a loss then include the rest, which means nothing.

@@ -13,7 +13,7 @@ import dataclasses
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 
 import torch
 
@@ -31,7 +31,6 @@ from manyhands.training.json_collectives import broadcast_value, gather
 from manyhands.training.machine_facts import equalize_threads
 from manyhands.training.plan import PlanEnvironment, ResolvedPlan
 
-T = TypeVar("T")
 #: What ends a worker that has not noticed another's failure, because it was busy or they had not connected yet.
 _WAITING_ERRORS = DeadlineExceeded.__name__, CommunicationError.__name__
 
@@ -75,7 +74,7 @@ def is_torchrun_rank(facts: PlanEnvironment) -> bool:
     return facts.launcher == "torchrun" and (facts.launched or 1) > 1
 
 
-def lead_or_serve(
+def lead_or_serve[T](
     facts: PlanEnvironment,
     resolve: Callable[[PlanEnvironment], ResolvedPlan],
     lead: Callable[[ResolvedPlan, PlanEnvironment, LaunchedRanks | None], T],

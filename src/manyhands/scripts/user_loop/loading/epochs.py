@@ -314,6 +314,6 @@ def _hash_subset(loader: Any) -> int | None:
         data = data.dataset
     try:
         arrays = [np.sort(np.asarray(indices).astype("<i8"), axis=None) for indices in selections]
-    except (TypeError, ValueError):  # keys that are no integers
+    except TypeError, ValueError:  # keys that are no integers
         return None
     return zlib.crc32(np.concatenate(arrays).tobytes()) if arrays else None

@@ -32,7 +32,8 @@ class DividedLoader:
     def __iter__(self) -> Iterator[Any]:
         passes = get_passes(self)
         if passes.closed:
-            return iter(passes.loader)
+            plain: Iterator[Any] = iter(passes.loader)
+            return plain
         kind = type(passes.loader)
         if not hasattr(kind, "__next__") or inspect.isgeneratorfunction(kind.__iter__):
             return _SizedIterator(passes.open(), passes.loader) if passes.reader.collates else passes.open()

@@ -165,7 +165,7 @@ def _serve_on_loopback(args: argparse.Namespace) -> Iterator[int]:
     given = args.rdzv_endpoint.rpartition(":")[2] or str(args.master_port)
     try:
         listener = socket.create_server((LOOPBACK, int(given) if is_static and given.isdecimal() else 0))
-    except (OSError, OverflowError):  # no other machine has to know the port
+    except OSError, OverflowError:  # no other machine has to know the port
         listener = socket.create_server((LOOPBACK, 0))
     port = listener.getsockname()[1]
     dist: Any = torch.distributed

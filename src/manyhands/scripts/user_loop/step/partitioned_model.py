@@ -58,7 +58,7 @@ def build_driver(
 ) -> OptimizerDriver:
     """Partition ``model`` in place as planned, and point the optimizer at this worker's shard. Collective."""
     plan, comm = coordinator.plan, coordinator.comm
-    eager = type(plan)(**vars(plan) | {"engine": "eager", "micro_batches": 1})
+    eager = type(plan)(**{**vars(plan), "engine": "eager", "micro_batches": 1})
     cut, workload = build_cut(eager), Workload(_ExampleDataset(None, 1), 1, None, nn.Identity(), "sgd")
     if not cut.is_partitioned:
         return OptimizerDriver(model, optimizer, cut.divide(model, workload, comm).replica, plan.strategy, comm)
@@ -68,7 +68,7 @@ def build_driver(
     unpack_inputs(model, workload.sample[0], None, loss=workload.loss)
     try:
         with preserve_generators():
-            cut = build_cut(type(plan)(**vars(eager) | cut.fit(model, workload, [])))
+            cut = build_cut(type(plan)(**{**vars(eager), **cut.fit(model, workload, [])}))
             division = cut.divide(model, workload, comm)
         parts = dict(model.named_parameters())
         for group in optimizer.param_groups:

@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from manyhands._internal.grammar import PARSE_LOCK
 from manyhands._internal.registry import Reference
 from manyhands.tasks.data.dataset import Arrays, Splits, apply_sample_limit
 
@@ -24,8 +23,7 @@ def digits(*, limit: int | None = None) -> Splits:
 
     ``limit`` keeps only that many of the training samples.
     """
-    # NumPy parses an array's header, which is the text of a dict.
-    with PARSE_LOCK, np.load(Path(__file__).with_name("digits.npz"), allow_pickle=False) as stored:
+    with np.load(Path(__file__).with_name("digits.npz"), allow_pickle=False) as stored:
         images, labels = stored["images"], stored["labels"]
     x = torch.from_numpy(images).unsqueeze(1).to(torch.float32).div_(16)
     y = torch.from_numpy(labels).to(torch.int64)

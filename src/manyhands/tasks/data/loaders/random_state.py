@@ -15,13 +15,11 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice, repeat
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Generator, Tensor
-
-T = TypeVar("T")
 
 #: Threads share these generators, so only one at a time may seed and use them, as in `SeededScope`.
 GENERATOR_LOCK = threading.RLock()
@@ -170,7 +168,7 @@ class RandomScope(ABC):
         """Return the random states to install on leaving the scope; by default those from before it was entered."""
         return self._outside
 
-    def iterate(self, items: Iterable[T], block: int | Iterable[int]) -> Iterator[T]:
+    def iterate[T](self, items: Iterable[T], block: int | Iterable[int]) -> Iterator[T]:
         """Iterate over ``items``, fetching them in chunks under this scope's random state. ``block`` is the chunk size,
         or an iterable of successive sizes.
 
@@ -181,7 +179,7 @@ class RandomScope(ABC):
         # islice calls iter() on its argument, which would rewind a loader that is its own iterator.
         return self._iter_blocks(iter(iterator.__next__, object()), repeat(block) if isinstance(block, int) else block)
 
-    def _iter_blocks(self, iterator: Iterator[T], sizes: Iterable[int]) -> Iterator[T]:
+    def _iter_blocks[T](self, iterator: Iterator[T], sizes: Iterable[int]) -> Iterator[T]:
         for size in sizes:
             with self:
                 drawn = list(islice(iterator, size))

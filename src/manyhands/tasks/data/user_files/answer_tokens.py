@@ -68,7 +68,7 @@ def find_end_of_turn(tokenizer: Any) -> int | None:
     messages = [{"role": role, "content": "\u2063"} for role in ("user", "assistant", "user")]
     try:
         after = format_chat(tokenizer, TextRecord(0, {}), messages).split("\u2063")[2]
-    except (UnreadableFile, IndexError):
+    except UnreadableFile, IndexError:
         return None
     special = _list_special_tokens(tokenizer)
     return next((token for token in _tokenize(tokenizer, after, is_chat=True) if token in special), None)

@@ -62,7 +62,9 @@ def _find_reason_to_omit(name: str, cells: Cells) -> str | None:
 
 
 def _is_row_number(cells: Cells) -> bool:
-    return isinstance(cells, np.ndarray) and len(cells) >= 10 and cells[0] in (0, 1) and (np.diff(cells) == 1).all()
+    if not isinstance(cells, np.ndarray) or len(cells) < 10:
+        return False
+    return cells[0] in (0, 1) and bool((np.diff(cells) == 1).all())
 
 
 def _add_times(found: InputCandidates, name: str, cells: Cells, options: FileOptions) -> bool:

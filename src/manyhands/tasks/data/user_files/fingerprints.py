@@ -78,7 +78,7 @@ class Fingerprints:
         """Read those of a run or an export. If it has none, its samples count as unknown."""
         try:
             return cls.from_tensors(safetensors.torch.load((folder / FINGERPRINT_FILE).read_bytes()))
-        except (OSError, ValueError, TypeError, safetensors.SafetensorError):
+        except OSError, ValueError, TypeError, safetensors.SafetensorError:
             return cls({FingerprintKey(_UNRECORDED): _NONE})
 
     def write(self, folder: Path) -> None:

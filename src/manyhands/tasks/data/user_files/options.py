@@ -147,7 +147,7 @@ class FileOptions:
 def _is_encoding(name: Any) -> bool:
     try:
         "".encode(codecs.lookup(name).name)
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return False
     return True
 

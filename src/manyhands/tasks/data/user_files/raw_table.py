@@ -41,7 +41,7 @@ class CodedWords:
 
     def look_up(self, function: Callable[[str], Any], dtype: Any) -> NDArray[Any]:
         """Return a function's value for each row."""
-        return np.fromiter(map(function, self.values), dtype, len(self.values)).take(self.codes)
+        return np.asarray(np.fromiter(map(function, self.values), dtype, len(self.values)).take(self.codes))
 
     def count(self, rows: NDArray[np.intp] | slice = slice(None)) -> Counter[str]:
         """Count the values of some rows, in the order of their first occurrence."""

@@ -128,7 +128,7 @@ def _add_test_file(splits: Splits, spec: str, options: FileOptions) -> Splits:
         raise BadInput(f"data {description['path']} has a test set of its own. Leave out --test-data (test_data=).")
     path, given = parse_file_spec(spec) or (Path(spec), {})
     kept = {name: getattr(options, name) for name in ("pretrained", "version", "target_column", "header", "bad_cells")}
-    known = description | {"fingerprints": Fingerprints.from_tensors(splits.fingerprints or {})}
+    known: dict[str, Any] = description | {"fingerprints": Fingerprints.from_tensors(splits.fingerprints or {})}
     if "notation" in known and path.exists() and path.samefile(description["path"]):
         known["notation"] = known["notation"] | {"sheet": None}  # the training sheet is not the one to test on
     tested = read_scored_file(path, call_factory("test data", FILE_SPEC, FileOptions, kwargs=kept | given), known)
@@ -240,7 +240,7 @@ def read_description(run: Path) -> dict[str, Any] | None:
     """Read a run's ``data.json``; None if it has none, or if that is a file of the user's."""
     try:
         description = json.loads((run / DESCRIPTION_FILE).read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return description if isinstance(description, dict) and {"path", "sha256", "options"} <= set(description) else None
 

@@ -218,7 +218,7 @@ def list_fields(entries: Sequence[InputEntry], columns: Mapping[str, Cells], row
         cells = columns[entry["name"]]
         if "keep_case" in entry or "is_text" in entry:
             words = list_categories(cells, keep_case=entry.get("keep_case", False))
-            return hash_texts(words.values).take(words.codes.take(rows))
+            return np.asarray(hash_texts(words.values).take(words.codes.take(rows)))
         return np.asarray(cells) if len(rows) == len(cells) else np.asarray(cells).take(rows)
 
     names = (f"text {k}" if "is_text" in entry else entry["name"] for k, entry in enumerate(entries, 1))

@@ -183,7 +183,7 @@ def _drop_summary_rows(grid: CellGrid, rows: NDArray[np.intp]) -> NDArray[np.int
     rows = rows[~pc.is_in(labels, pa.array(["subtotal", "sub-total"])).to_numpy()][int(has_total_first) :]
     while len(rows) > 1 and _is_footer(grid, rows[-1:], rows[:-1]):
         rows = rows[:-1]
-    return rows
+    return np.asarray(rows)
 
 
 def _is_footer(grid: CellGrid, row: NDArray[np.intp], others: NDArray[np.intp]) -> bool:

@@ -61,7 +61,7 @@ class TableTarget:
         """Return the target's part in the hash of each row."""
         if self.classes is None:
             return place_hashes(hash_numbers(self.values), 0)
-        return place_hashes(hash_texts(map(normalize_category, self.classes)), 0).take(self.values)
+        return np.asarray(place_hashes(hash_texts(map(normalize_category, self.classes)), 0).take(self.values))
 
     def encode(self, is_test: NDArray[np.bool_]) -> tuple[NDArray[Any], dict[str, Any], list[str]]:
         """Return class numbers (n,) or standardized numbers (n, 1), their description, and all notes."""

@@ -133,7 +133,7 @@ def is_table(source: Any) -> bool:
 def _make_array(values: Any) -> Any:
     try:
         return pa.array(values, from_pandas=True)
-    except (pa.ArrowException, OverflowError, TypeError):  # of several types
+    except pa.ArrowException, OverflowError, TypeError:  # of several types
         return pa.array([None if x is None or x != x else str(x) for x in values], pa.string())
 
 

@@ -69,7 +69,7 @@ def cnn(
         "output": nn.Linear(32 * (height // 4) * (width // 4), check_integer("model cnn: classes", classes)),
     }
     model = nn.Sequential(OrderedDict(layers))
-    return model.to(memory_format=torch.channels_last) if channels_last else model  # type: ignore[call-overload]
+    return model.to(memory_format=torch.channels_last) if channels_last else model
 
 
 vars(cnn)["paper"] = Reference(

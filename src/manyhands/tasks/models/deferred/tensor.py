@@ -14,7 +14,7 @@ import inspect
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, UntypedStorage, nn
@@ -35,8 +35,6 @@ from manyhands.tasks.models.deferred.history import (
     hash_values,
     replay,
 )
-
-Built = TypeVar("Built", bound=nn.Module)
 
 #: Smaller tensors stay real: the state of a generator alone takes 5 kB.
 MIN_DEFERRED_B = 2**16
@@ -164,7 +162,7 @@ def _materialize(is_wanted: Callable[[DeferredStorage], bool]) -> None:
                 replace_contents(tensor, StridedLayout.from_tensor(tensor).view(real[storage]))
 
 
-def materialize_parameters(model: Built) -> Built:
+def materialize_parameters[Built: nn.Module](model: Built) -> Built:
     """Give the deferred parameters of ``model`` real memory and their values, in place, and return it."""
     _materialize({p.deferred_storage for p in model.parameters() if isinstance(p, DeferredTensor)}.__contains__)
     return model
@@ -331,7 +329,7 @@ def is_building_deferred() -> bool:
     return _IS_RECORDING.get()
 
 
-def build_deferred(factory: Callable[[], Built]) -> Built:
+def build_deferred[Built: nn.Module](factory: Callable[[], Built]) -> Built:
     """Call ``factory`` and return its model, whose large parameters are deferred. All other tensors are real.
 
     Raises `RecordingFailed` if the values could not be replayed exactly, or if the factory raises an exception, which

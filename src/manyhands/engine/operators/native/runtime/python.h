@@ -1,6 +1,5 @@
 // The functions of CPython that the walker calls. Python hands over their addresses, so the library needs neither its
-// headers nor an import library, and knows the layout of no object. All are in the stable ABI; PyObject_Vectorcall
-// joined that in 3.12, and is exported by 3.11 too.
+// headers nor an import library, and knows the layout of no object. All are in the stable ABI.
 #pragma once
 #include <cstddef>
 #include <cstdint>

@@ -89,7 +89,7 @@ class LargeProducts(NamedTuple):
             return None
 
         def run() -> Tensor:
-            result: Tensor = _ProductFunction.apply(x.reshape(-1, depth), weight, bias, transposes, self)  # type: ignore[no-untyped-call]
+            result: Tensor = _ProductFunction.apply(x.reshape(-1, depth), weight, bias, transposes, self)
             return result.view(*x.shape[:-1], columns)
 
         return NativeCall("product", run)

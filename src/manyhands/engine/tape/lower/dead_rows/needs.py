@@ -135,7 +135,8 @@ class _Needs:
             raise UnsupportedOperator
         require((out := get_result(x)) and out.dtype in FORMATS and out.size and out.fills_buffer)
         require(takes_arguments(rule, 1 + len(x.args), *x.kwargs))
-        return rule(self._open(x, out), *x.args, **x.kwargs)
+        live_rows: View | None = rule(self._open(x, out), *x.args, **x.kwargs)
+        return live_rows
 
     def _open(self, call: Instruction, out: View) -> _Site:
         entry = None if call.is_observable else self._needed.get(out.buffer)
@@ -397,7 +398,7 @@ def _need_indexed(site: _Site, x: View, indices: list[View | None]) -> None:
 
 
 #: Each gets a `_Site` and the operator's arguments, and notes what it needs of each. It may return ``live_rows``.
-_RULES: dict[str, Callable[..., View | None]] = {
+_RULES: dict[str, Any] = {
     **dict.fromkeys(("add", "sub", "rsub", "neg", "addcmul", "clone", "to_copy", "copy", "clamp"), _need_same),
     **dict.fromkeys(("relu", "leaky_relu", "gelu", "silu", "mish", "tanh", "sigmoid", "erf"), _need_same),
     **dict.fromkeys(("sum", "mean", "var", "softmax", "log_softmax", "safe_softmax", "glu"), _need_reduced),

@@ -183,9 +183,9 @@ def to_torch(x: Any) -> Any:
     """Return a `Size` as a `torch.SymInt`, a `Real` as a `torch.SymFloat`, and other values as they are."""
     if type(x) is Size:
         if x.in_torch is None:
-            x.in_torch = torch.SymInt(_IntNode(x))  # type: ignore[no-untyped-call]
+            x.in_torch = torch.SymInt(_IntNode(x))  # type: ignore[arg-type]
         return x.in_torch
-    return torch.SymFloat(_FloatNode(x)) if type(x) is Real else x  # type: ignore[no-untyped-call]
+    return torch.SymFloat(_FloatNode(x)) if type(x) is Real else x  # type: ignore[arg-type]
 
 
 def from_torch(x: Any) -> Any:
