@@ -46,6 +46,8 @@ _SHARED_MODULES = re.compile(
     r"(threading|queue|concurrent|multiprocessing|asyncio|logging|tempfile"
     r"|manyhands\.(communication|parallel\.interfaces\.replica|scripts\.user_loop|engine\.acceleration))\b"
 )
+#: A probe gets its own of these if they refer to the model.
+_REFERRING_TYPES = frozenset({types.FunctionType, types.BuiltinFunctionType, weakref.ref})
 #: How many containers and objects may lie between a function and the model. Decorators do not count.
 _MAX_DEPTH = 3
 #: How many items of a container are searched for the model, since it may be a data set.
@@ -107,6 +109,7 @@ class _ModelCopier:
         self._fills: list[tuple[Callable[[Any], Any], Any]] = []  # each function gets a copy of its value
 
     def copy[T](self, target: T) -> T:
+        _make_deepcopy_read_memo()
         with without_dispatch_modes(), torch.inference_mode(False):
             self._visit(target)
             while self._functions:
@@ -276,6 +279,17 @@ class _ReboundFunction:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return copy.copy, (vars(self)["__wrapped__"],)
+
+
+@functools.cache
+def _make_deepcopy_read_memo() -> None:
+    """Let `copy.deepcopy` look functions and weak references up in its memo, wherever in an object they lie.
+
+    It returns them unseen, so a probe's hooks would act on the model. Callers whose memo has none get the same copies.
+    """
+    tables = vars(copy)
+    tables["_deepcopy_dispatch"].update(dict.fromkeys(_REFERRING_TYPES, lambda x, _memo: x))
+    tables["_atomic_types"] = tables["_atomic_types"] - _REFERRING_TYPES
 
 
 @functools.lru_cache(maxsize=256)
