@@ -20,7 +20,8 @@ MAX_DEPTH = 6
 #: What a subclass may define anew, since no computation uses it.
 _HARMLESS = frozenset(
     {"__new__", "__init__", "__init_subclass__", "__repr__", "__str__", "__deepcopy__", "__reduce_ex__"}
-    | {"__getstate__", "__setstate__", *vars(type("Empty", (), {"__annotations__": {}}))}
+    | {"__getstate__", "__setstate__", *vars(type("Empty", (), {}))}
+    | {"__annotations__", "__annotate__", "__annotate_func__", "__annotations_cache__"}
     | {"__slots__", "__firstlineno__", "__static_attributes__"}
 )
 _remember: Callable[..., Callable[[type], bool]] = functools.lru_cache(maxsize=1024)
