@@ -176,6 +176,15 @@ def without_half_unit(monkeypatch):
     monkeypatch.setattr("manyhands.engine.operators.half_precision.has_unit", lambda _: False)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _without_progress_semaphore():
+    """tqdm would make a named semaphore in the first test that uses it, and keep it until the process ends."""
+    with contextlib.suppress(ImportError):
+        from tqdm.std import TqdmDefaultWriteLock
+
+        TqdmDefaultWriteLock.mp_lock = None
+
+
 @pytest.fixture
 def without_progress_thread(monkeypatch):
     """Torch's compiler uses tqdm if that is installed, whose thread would outlive the test."""

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch.distributed
 
+from manyhands._internal.host.system import create_memory_file
 from tests import guards
 from tests.guards import Snapshot, leaks
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
@@ -132,7 +133,7 @@ def test_folder_of_a_dead_launcher_leaks_but_not_of_another_session(before):
 
 
 def test_a_memfd_is_found(before):
-    fd = os.memfd_create("forgotten")
+    fd = create_memory_file("forgotten")
     try:
         (found,) = leaks(before, grace_s=0)
         assert found.startswith("memory file /memfd:forgotten (inode ")
@@ -182,7 +183,7 @@ def test_session_scoped_resources_are_no_leak(before):
         thread = threading.Thread(target=stop.wait)
         thread.start()
         child = subprocess.Popen(HUNG_PROCESS)
-        fd = os.memfd_create("standing")
+        fd = create_memory_file("standing")
         server = socket.create_server(("127.0.0.1", 0))
         folder = Path(tempfile.mkdtemp(prefix=f"manyhands-{os.getpid()}-"))
     try:

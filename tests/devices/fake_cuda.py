@@ -345,6 +345,9 @@ def install() -> None:
         stream=contextlib.nullcontext,
         _lazy_init=lambda: None,
     )
+    # A build for CUDA would ask the driver in these.
+    torch.accelerator.current_accelerator = lambda check_available=False: None
+    torch.backends.cudnn.is_acceptable = lambda tensor: False
     torch.autocast.__init__ = lambda self, device_type, *args, **options: autocast(self, "cpu", *args, **options)
     Tensor.record_stream = lambda self, stream: None
     _keep_devices_in_probes()

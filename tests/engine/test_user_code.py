@@ -280,7 +280,7 @@ def vectorize_backward(function, x):
     ],
     ids=["hessian", "jacrev", "jvp", "vmap of grad"],
 )
-@pytest.mark.filterwarnings("ignore:.*deprecated")
+@pytest.mark.filterwarnings("ignore:.*(deprecated|torch.jit.script)")
 def test_transforms_give_torchs_results(derivative):
     torch.manual_seed(0)
     model, x = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 2)), torch.randn(2, 3)

@@ -17,6 +17,7 @@ import manyhands as mh
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.torch_compat.tensors import is_copy_on_write
 from tests.stateful import StatefulLoss, build_stateful_model, take_snapshot
+from tests.torch_versions import needs_torchscript
 
 GLOBAL_MODEL = nn.Linear(2, 2)
 
@@ -169,7 +170,10 @@ WRAPPERS = {
 }
 
 
-@pytest.mark.parametrize("kind", [pytest.param(k, marks=pytest.mark.slow) if k == "compiled" else k for k in WRAPPERS])
+MARKS = {"compiled": pytest.mark.slow, "script": needs_torchscript, "trace": needs_torchscript}
+
+
+@pytest.mark.parametrize("kind", [pytest.param(k, marks=MARKS.get(k, ())) for k in WRAPPERS])
 def test_special_modules_are_probed(kind):
     x = torch.randn(3, 4)
     with warnings.catch_warnings(action="ignore"):  # some are deprecated

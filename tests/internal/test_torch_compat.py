@@ -936,7 +936,7 @@ def test_a_function_mode_sees_blocks_without_gradients_but_no_collective_or_comp
     with Mode(), torch.no_grad():
         pass
     assert seen == [compat.SET_GRAD_ENABLED] * 2
-    unseen = torch.distributed.broadcast, torch.distributed.ProcessGroup, torch.jit.script
+    unseen = torch.distributed.broadcast, torch.distributed.ProcessGroup, torch.jit.ScriptModule
     assert all(x.__module__.startswith(compat.UNSEEN_MODULES) for x in unseen)
     assert compat.COMPILER_MODULE in compat.UNSEEN_MODULES
 

@@ -697,7 +697,7 @@ def test_a_pickle_under_a_matching_manifest_runs_nothing(tmp_path, name):
         '{"names": [], "aliases": {}, "state": {"x": {"$dict": [[[], 2]]}}}',
         '{"names": [], "aliases": {}, "state": {"x": {"$tuple": 3}}}',
         '{"names": [], "aliases": {}, "state": {"x": {"$float": "much"}}}',
-        '{"names": [], "aliases": {}, "state": ' + "[" * 900 + "]" * 900 + "}",
+        '{"names": [], "aliases": {}, "state": ' + "[" * 1500 + "]" * 1500 + "}",
     ],
 )
 def test_forged_structure_is_rejected(tmp_path, document):

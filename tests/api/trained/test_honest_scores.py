@@ -176,7 +176,10 @@ def test_the_summary_opens_with_the_score_and_counts_a_test_files_training_rows(
 
 def write_visits(path, count):
     x, labels = flip_coins(count, 1)
-    rows = ((f"p{k % 20}", np.datetime64("2024-01-01") + k // 2, x[k, 0], labels[k]) for k in range(count))
+    rows = (
+        (f"p{k % 20}", np.datetime64("2024-01-01") + np.timedelta64(k // 2, "D"), x[k, 0], labels[k])
+        for k in range(count)
+    )
     return write_csv(path, ["patient", "day", "x", "label"], rows)
 
 
@@ -268,7 +271,10 @@ def test_wide_rescaled_and_stamped_copies_are_reported(tmp_path):
 
 
 def test_close_times_are_no_copies_and_neither_are_zeros_and_gaps(tmp_path):
-    rows = [(np.datetime64("2024-01-01T00:00:00") + k // 2, ("0", "")[k % 2], k % 3) for k in range(400)]
+    rows = [
+        (np.datetime64("2024-01-01T00:00:00") + np.timedelta64(k // 2, "s"), ("0", "")[k % 2], k % 3)
+        for k in range(400)
+    ]
     splits = mh.data.load(write_csv(tmp_path / "a.csv", ["at", "size", "label"], rows))
     assert not re.search("repeat|copies", " ".join(splits.notes).replace(str(tmp_path), ""))
 

@@ -38,7 +38,8 @@ def learn(data, **task):
 
 
 def list_days(first, count, form="%Y-%m-%d", stride=1):
-    return [f"{day:{form}}" for day in (np.datetime64(first) + stride * np.arange(count)).tolist()]
+    days = np.datetime64(first) + np.timedelta64(stride, "D") * np.arange(count)
+    return [f"{day:{form}}" for day in days.tolist()]
 
 
 # -- dates -------------------------------------------------------------------------------------------------------------

@@ -41,7 +41,7 @@ OTHER_WAYS = {
     "c-rename": "c(libc.rename(P.encode(), P.encode() + b'.old'))",
     "parquet": "import pyarrow.parquet as q, pyarrow; q.write_table(pyarrow.table({'a': [1]}), P)",
     "torch": "import torch; torch.save(1, P)",
-    "scripted": "import torch; torch.jit.trace(torch.nn.ReLU(), torch.ones(1)).save(P)",
+    "torch-writer": "import torch; torch._C.PyTorchFileWriter(P).write_end_of_file()",  # as TorchScript saves
     "safetensors": "import numpy, safetensors.numpy as s; s.save_file({'a': numpy.ones(1)}, P)",
     "redirect": "sh('echo new > $P')",
     "redirect-append": "sh('echo new >> $P')",
