@@ -8,6 +8,7 @@ itself; otherwise the earlier samples are read again and skipped.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import sys
 from collections.abc import Callable, Iterator
@@ -181,12 +182,14 @@ class SampleStream:
 def _clear_loaded_state(items: Any) -> None:
     """Let a Hugging Face stream, or one that ``items`` holds, begin at its start again.
 
-    It applies a loaded state at every ``iter`` until ``set_epoch`` is called, which would also change its order.
+    Before datasets 5.3, it applies a loaded state at every ``iter`` until ``set_epoch`` is called, which would also
+    change its order. Later ones apply it once, and refuse an empty state.
     """
     stream_class: Any = getattr(sys.modules.get("datasets.iterable_dataset"), "IterableDataset", ())
     for part in (items, *getattr(items, "__dict__", {}).values()):
         if isinstance(part, stream_class):
-            part.load_state_dict({})
+            with contextlib.suppress(KeyError):
+                part.load_state_dict({})
 
 
 def _get_sampler(loader: DataLoader[Any]) -> Any:
