@@ -80,6 +80,7 @@ def test_skorch_learns_the_same():
         net = skorch.NeuralNetClassifier(
             make_classifier(), criterion=nn.CrossEntropyLoss, lr=0.1, batch_size=32, warm_start=True, verbose=0
         ).initialize()
+        net.torch_load_kwargs = {"weights_only": False}  # torch 2.16 reads skorch's pickles in no other way
         accelerate(net.module_, net.optimizer_)
         x, y = make_samples()
         net.fit(x.numpy(), y.numpy(), epochs=5)

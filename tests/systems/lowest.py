@@ -43,7 +43,7 @@ def bounds() -> dict[str, str | None]:
     """The lower bound of each dependency, those of extras included."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
-    return dict(re.match(r"([\w-]+)(?:\[\w+\])?(?:>=([\d.]+))?", line).groups() for group in groups for line in group)
+    return dict(re.match(r"([\w-]+)(?:\[\w+\])?(?:>=([\w.]+))?", line).groups() for group in groups for line in group)
 
 
 def pinned() -> dict[str, str]:

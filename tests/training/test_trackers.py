@@ -98,6 +98,7 @@ def test_tensorboard_is_written_unless_others_are_named(tmp_path):
 
 
 @pytest.mark.e2e("mlflow-skinny")
+@pytest.mark.filterwarnings("ignore:codecs.open")  # in mlflow's file store
 @pytest.mark.parametrize("workers", [1, 2])
 def test_mlflow_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
     mlflow = pytest.importorskip("mlflow")
