@@ -26,6 +26,8 @@ HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 SETTINGS = tomllib.loads((HERE / "releases.toml").read_text(encoding="utf-8"))
 TIMEOUT_S = 4 * 3600
+#: What today's NumPy, Hypothesis and Python say about the earlier tests' own code, and about mlflow's.
+NEWER_WARNINGS = "The 'generic' unit for NumPy timedelta", "It looks like `register_random`", "codecs.open"
 
 
 def unpack(commit, folder):
@@ -45,7 +47,7 @@ def unpack(commit, folder):
 def run_pytest(words, folder, **options):
     """Return whether the tests in a folder end as they should, on today's code."""
     variables = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT / "src"), str(folder)])}
-    command = [sys.executable, "-m", "pytest", "-q", *words]
+    command = [sys.executable, "-m", "pytest", "-q", *(f"-Wignore:{x}" for x in NEWER_WARNINGS), *words]
     status = subprocess.call(command, cwd=folder, env=variables, timeout=TIMEOUT_S, **options)
     return status == pytest.ExitCode.OK or (status == pytest.ExitCode.NO_TESTS_COLLECTED and "--quick" in words)
 
