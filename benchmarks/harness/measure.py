@@ -28,8 +28,6 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from manyhands._internal.host.system import create_memory_file
-
 #: A round counts as steady below these (the two moods of the host lie a factor 3.5 apart).
 SAME_MOOD, OTHERS = 1.5, 0.10
 ENOUGH_STEADY = 5
@@ -149,6 +147,8 @@ class PingPong:
         self._group: Group | None = None
         cores = sorted(os.sched_getaffinity(0))
         if len(cores) > 1:
+            from manyhands._internal.host.system import create_memory_file  # `--store` first checks which is installed
+
             fd = create_memory_file("ping-pong")
             os.ftruncate(fd, 4096)
             self._group = Group(2, _ping_pong, cores[:2], reduction.DupFd(fd), reduction.DupFd(fd))
