@@ -98,7 +98,9 @@ def find_checkpoint_entry() -> tuple[Any, str]:
     from torch.utils import checkpoint
 
     name = "_checkpoint_without_reentrant_generator"
-    return find_entry(f"utils.checkpoint.{name}" + "_impl" * hasattr(checkpoint, f"{name}_impl"))
+    # Newer releases keep the shorter name for other callers, but do not call it themselves.
+    is_newer = torch.__version__ >= "2.16" or hasattr(checkpoint, f"{name}_impl")
+    return find_entry(f"utils.checkpoint.{name}" + "_impl" * is_newer)
 
 
 @needs(
