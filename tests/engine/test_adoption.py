@@ -8,6 +8,7 @@ import json
 import os
 import pickle
 import signal
+import traceback
 import warnings
 import weakref
 from unittest import mock
@@ -268,6 +269,9 @@ def test_a_forked_child_goes_on_with_its_threads_and_a_report_of_its_own():
                     torch.ones(2**20).sin_()
                     fit(model, steps=5)
                     status = (acceleration.report().native_steps, acceleration.report().programs) != (5, 0)
+                    assert not status, acceleration.report()
+                except BaseException:
+                    os.write(2, traceback.format_exc().encode())
                 finally:
                     os._exit(status)
             assert os.waitpid(child, 0)[1] == 0

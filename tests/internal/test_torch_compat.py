@@ -334,8 +334,9 @@ def test_trees_keep_their_containers():
 
 
 def test_fake_tensors_have_shapes_but_no_memory():
-    with compat.FakeTensorMode() as mode:
+    with compat.make_fake_mode() as mode:
         y = mode.from_tensor(torch.empty(2, 1)) @ torch.empty(1, 2**40)
+    assert isinstance(mode, compat.FakeTensorMode)
     assert (y.shape, y.device.type) == ((2, 2**40), "cpu")
 
 

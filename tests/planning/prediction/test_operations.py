@@ -1,5 +1,9 @@
 """Tests that traced FLOPs and bytes match hand calculations, and that tracing computes nothing."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 import torch
 from torch import nn
@@ -240,3 +244,22 @@ def test_update_traffic_depends_on_the_optimizer_state():
     plain, adam = (operations.make_update_operator({"w": 400, "b": 40}, state=state) for state in (0, 2))
     assert (plain.read_B, plain.written_B, plain.flops) == (880, 440, 220)
     assert (adam.read_B, adam.written_B) == (4 * 440, 3 * 440)
+
+
+FORK_AFTER_A_TRACE = """
+import os, torch
+from manyhands.planning.prediction.analytic.operations import trace_step
+
+model, x = torch.nn.Linear(4, 4), torch.ones(2, 4)
+trace_step(model, x, x, torch.nn.MSELoss())
+if not os.fork():
+    model(x).sum().backward()
+    os._exit(0)
+raise SystemExit(os.wait()[1] != 0)
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_a_forked_child_can_train_after_a_trace():
+    done = subprocess.run([sys.executable, "-c", FORK_AFTER_A_TRACE], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr

@@ -51,6 +51,18 @@ push_dispatch_mode: Callable[[Any], None] = find("utils._python_dispatch._push_m
 _pop_mode = find("utils._python_dispatch._pop_mode")
 
 
+def make_fake_mode() -> FakeTensorMode:
+    """Return a fake mode that also takes real tensors, such as those that a model keeps besides its parameters.
+
+    A torch for CUDA that finds no GPU pretends to have some once it makes fake tensors. A first backward pass after
+    that would start a thread for each, and no forked child of this process could run one. So a real pass goes first.
+    """
+    with without_function_modes(), without_dispatch_modes(), torch.inference_mode(False):
+        torch.autograd.grad(x := torch.zeros((), device="cpu", requires_grad=True), x)
+    mode: FakeTensorMode = FakeTensorMode(allow_non_fake_inputs=True)
+    return mode
+
+
 def remove_function_mode(mode: object) -> bool:
     """Remove a function mode from any position in torch's mode stack. Return False if it is not on the stack, as is the
     case while it handles a call.

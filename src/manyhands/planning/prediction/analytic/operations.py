@@ -33,7 +33,7 @@ from torch.nn.parameter import is_lazy
 from manyhands._internal.probe import map_state, probe
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.autograd import newest_node_number, running_node_number
-from manyhands._internal.torch_compat.modes import FakeTensorMode, TorchDispatchMode
+from manyhands._internal.torch_compat.modes import TorchDispatchMode, make_fake_mode
 from manyhands._internal.torch_compat.operators import (
     CPU_FLASH_ATTENTION,
     TO_COPY,
@@ -168,7 +168,7 @@ def make_update_operator(parameter_B: Mapping[str, int], *, state: int = 0, dtyp
 def _trace(
     model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None, recorder: OperatorRecorder
 ) -> None:
-    fake = FakeTensorMode(allow_non_fake_inputs=True)  # a model may keep tensors besides parameters and buffers
+    fake = make_fake_mode()
     with probe((model, loss), map_state(model, fake.from_tensor)) as (model, loss), fake:
         batch, labels = tree_map_only(Tensor, fake.from_tensor, (inputs, target))
         recorder.parameters = {get_storage_key(p): name for name, p in model.named_parameters()}

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from manyhands._internal.probe import copy_model, map_state, probe
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.autograd import newest_node_number, running_node_number
-from manyhands._internal.torch_compat.modes import FakeTensorMode
+from manyhands._internal.torch_compat.modes import make_fake_mode
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import SIMULATED
@@ -130,7 +130,7 @@ class LayerTracer:
         arguments = get_model_arguments(*self.train.rows(torch.tensor([0])), self.task.loss)
         with (
             self._explain_errors(),
-            FakeTensorMode(allow_non_fake_inputs=True) as fake,
+            make_fake_mode() as fake,
             probe(short.model, map_state(short.model, _make_empty_like)) as model,
         ):
             model(*tree_map_only(Tensor, fake.from_tensor, arguments))
@@ -192,7 +192,7 @@ def _expand_layers(shard: TensorShard, layers: list[LayerTrace]) -> list[LayerTr
 def _trace_layers(shard: TensorShard, batch: Any, loss: Any, precision: str) -> list[LayerTrace]:
     model = shard.short.model
     with (
-        FakeTensorMode(allow_non_fake_inputs=True) as fake,
+        make_fake_mode() as fake,
         probe((model, loss), state := map_state(model, _make_empty_like)) as (model, loss),
     ):
         model.train()

@@ -27,7 +27,7 @@ from torch import Tensor, nn
 
 from manyhands._internal.probe import map_state, probe
 from manyhands._internal.tensor_trees import list_tensors
-from manyhands._internal.torch_compat.modes import FakeTensorMode, TorchDispatchMode
+from manyhands._internal.torch_compat.modes import TorchDispatchMode, make_fake_mode
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.parallel.replica.passes import get_model_arguments
@@ -143,7 +143,7 @@ def trace_passes(
     ``loss``: None if the model returns its own. ``learning``: forward and backward, otherwise only forward, as in an
     evaluation. The modules are not changed.
     """
-    fake = FakeTensorMode(allow_non_fake_inputs=True)
+    fake = make_fake_mode()
     with contextlib.suppress(Exception):  # if its control flow depends on values, it has to run
         state = map_state(nn.ModuleList(stages), fake.from_tensor)
         with probe((stages, loss), state) as (fake_stages, fake_loss), fake:
