@@ -147,7 +147,8 @@ class PingPong:
         self._group: Group | None = None
         cores = sorted(os.sched_getaffinity(0))
         if len(cores) > 1:
-            from manyhands._internal.host.system import create_memory_file  # `--store` first checks which is installed
+            # Not at the top: `--store` imports this module before it checks which manyhands is installed.
+            from manyhands._internal.host.system import create_memory_file
 
             fd = create_memory_file("ping-pong")
             os.ftruncate(fd, 4096)

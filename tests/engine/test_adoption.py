@@ -268,8 +268,8 @@ def test_a_forked_child_goes_on_with_its_threads_and_a_report_of_its_own():
                     signal.alarm(30)
                     torch.ones(2**20).sin_()
                     fit(model, steps=5)
-                    status = (acceleration.report().native_steps, acceleration.report().programs) != (5, 0)
-                    assert not status, acceleration.report()
+                    assert (acceleration.report().native_steps, acceleration.report().programs) == (5, 0)
+                    status = 0
                 except BaseException:
                     os.write(2, traceback.format_exc().encode())
                 finally:
