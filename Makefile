@@ -95,9 +95,9 @@ test-all: .venv/.e2e .venv/.spark .venv/.triton lint native test-lowest test-new
 test-spinning: .venv/.stamp native ## the engines' quick tests with OpenMP's default waiting
 	MANYHANDS_TEST_SPINNING=1 $(BIN)/pytest -m "not slow" tests/engine
 
-# Old libraries use what their own dependencies have deprecated since, and the old wandb leaves a socket open.
+# Old libraries use what their own dependencies have deprecated since.
 test-lowest: $(LOWEST)/.stamp ## some tests with the oldest dependencies allowed; the oldest torch and the engines, too: TORCH=lowest
-	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning -W ignore::ResourceWarning \
+	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning \
 		$$($(PYTHON) tests/systems/lowest.py tests)
 ifeq ($(TORCH),lowest)
 	$(LOWEST)/bin/python src/manyhands/engine/operators/native/build.py

@@ -35,8 +35,6 @@ TESTS = {
     "hatchling": "",  # builds the package when it is installed
 }
 TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "beartype", "editables", "expecttest")
-#: The oldest wandb needs GitPython, whose newer releases refuse the git of Debian 12.
-HELD_BACK = ("gitpython",)
 
 
 def bounds() -> dict[str, str | None]:
@@ -53,7 +51,7 @@ def pinned() -> dict[str, str]:
 
 
 def requirements(torch: str = "lowest") -> list[str]:
-    versions = {name: bounds()[name] for name in TESTS} | {name: pinned()[name] for name in TOOLS + HELD_BACK}
+    versions = {name: bounds()[name] for name in TESTS} | {name: pinned()[name] for name in TOOLS}
     versions["torch"] = {"lowest": bounds, "tested": pinned}[torch]()["torch"]
     return [f"{name}=={version}" for name, version in versions.items()]
 
