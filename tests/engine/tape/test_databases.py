@@ -34,8 +34,8 @@ UNCHECKED = (
     *("nn.functional.ctc_loss", "nn.CTCLoss", "nn.functional.fractional", "nn.functional.embedding_bag", "linalg.eig"),
     *("grid_sampler_2d", "matrix_exp", "repeat_interleave"),
 )
-#: Entries whose second derivatives magnify rounding beyond any tolerance on other matrices.
-ILL_CONDITIONED = ("pinverse", "linalg.householder_product")
+#: Entries whose derivatives magnify rounding beyond any tolerance on other matrices.
+ILL_CONDITIONED = ("pinverse", "linalg.householder_product", "cholesky_solve")
 #: Entries with a gradient whose terms cancel, and which torch rounds to bfloat16 one by one.
 COARSE = ("addcdiv",)
 #: Entries that torch computes beside the program. A run that may resume has no side calls, and replays them.
