@@ -182,6 +182,7 @@ def train(optimizer_class, options, *, accelerates):
     def compute_loss():
         optimizer.zero_grad()
         loss = F.mse_loss(model(x), x[:, :3]) + sum(p.square().sum() for p in model.parameters())
+        loss = -loss if options.get("maximize") else loss  # the loss has no maximum
         loss.backward()
         return loss.detach()
 

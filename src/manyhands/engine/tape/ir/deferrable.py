@@ -86,7 +86,7 @@ DEFERRED = frozenset({
 #: These may raise an error, draw, or return another shape, so they run when they are called. A shape in their backward
 #: pass may depend on values too; torch takes over when it changes.
 IMMEDIATE = frozenset({
-    "bernoulli", "binary_cross_entropy", "bincount", "binomial", "cauchy", "cholesky", "cholesky_inverse",
+    "bernoulli", "binary_cross_entropy", "bincount", "binomial", "cauchy", "cholesky_inverse",
     "cholesky_solve", "ctc_loss", "embedding", "embedding_bag", "embedding_bag_forward_only", "exponential",
     "fractional_max_pool2d", "fractional_max_pool3d", "gather", "geometric", "grouped_mm", "histc", "histogram",
     "histogramdd_bin_edges", "histogramdd_from_bin_cts", "index", "index_add", "index_copy", "index_fill", "index_put",
