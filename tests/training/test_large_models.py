@@ -239,7 +239,8 @@ def test_four_workers_fine_tune_save_and_resume_under_a_limit_that_the_model_exc
     assert 1.3 * SHARE_B < MODEL_B
     large = f"blocks={BLOCKS_OF_LARGE}, folder={str(tmp_path)!r}"
     if plan == "shard":
-        assert "do not fit into memory" in run_script(tmp_path / "one", "one", large, limit_B)[0].stderr
+        # The limit includes torch's own data. So its build decides whether the parameters alone exceed it.
+        assert "not fit into memory" in run_script(tmp_path / "one", "one", large, limit_B)[0].stderr
 
     done, peaks = run_script(tmp_path / "run", plan, large, limit_B)
     assert done.returncode == 0, done.stderr
