@@ -78,6 +78,8 @@ def install(site, platform, tag):
 def prepare_windows(folder):
     wine, home = find_program("wine64", "/usr/lib/wine/wine64", "wine"), folder / "conda"
     create_python(home, "win-64", "vc14_runtime", "ucrt")
+    # wine 8 aborts in a query of WMI. Without this module, `platform` reads the registry instead.
+    (home / "DLLs/_wmi.pyd").unlink(missing_ok=True)
     variables = {
         "WINEPREFIX": str(folder / "wine"),
         "WINEDEBUG": "-all",
