@@ -98,13 +98,15 @@ def leaks(before: Snapshot, *, grace_s: float = 2.0) -> list[str]:
     """Describe the resources created since ``before``. Those that are being released get ``grace_s`` to disappear.
 
     Files get `FILE_GRACE_FACTOR` times as long: they may belong to a test beside this one, which has killed its
-    launcher.
+    launcher. So does the fork server of a script's loader: only after the script has ended does it take torch down.
     """
     start_s = time.monotonic()
 
     def has_time(found: list[str]) -> bool:
-        only_files = all(leak.startswith(("shared memory", "temporary folder")) for leak in found)
-        return time.monotonic() < start_s + grace_s * (FILE_GRACE_FACTOR if only_files else 1)
+        are_slow = all(
+            leak.startswith(("shared memory", "temporary folder")) or "from multiprocessing." in leak for leak in found
+        )
+        return time.monotonic() < start_s + grace_s * (FILE_GRACE_FACTOR if are_slow else 1)
 
     found = _leaks(before)
     if found and grace_s:

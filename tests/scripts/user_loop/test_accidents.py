@@ -164,13 +164,14 @@ def test_second_join_by_only_one_worker_raises():
 def test_the_children_of_a_killed_worker_end():
     body = f"""
         import subprocess
-        worker = mh.join()
-        child = subprocess.Popen(["sleep", "1000"])
-        model, optimizer, loader = worker.prepare(*parts(num_workers=1, collate_fn=len))
-        for _ in loader:
-            worker.barrier()
-            if not worker.is_main:
-                {KILL}
+        if __name__ == "__main__":
+            worker = mh.join()
+            child = subprocess.Popen(["sleep", "1000"])
+            model, optimizer, loader = worker.prepare(*parts(num_workers=1, collate_fn=len))
+            for _ in loader:
+                worker.barrier()
+                if not worker.is_main:
+                    {KILL}
     """
     with pytest.raises(WorkerFailed, match=r"worker 1 .*killed by SIGKILL"):
         run(write(body), transport="gloo")

@@ -1,12 +1,15 @@
 """Under `manyhands run` a script behaves as under ``python``, and under a launcher it joins by itself."""
 
 import gzip
+import multiprocessing
 import re
+import signal
 import socket
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from manyhands.communication.transports.torch_distributed import rendezvous
@@ -26,9 +29,11 @@ from tests.scripts.user_loop.launching import (
     write,
 )
 from tests.scripts.user_loop.running import warnings_logged
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(300)
 slow = pytest.mark.slow
+START_METHODS = multiprocessing.get_all_start_methods()
 
 
 @pytest.fixture(autouse=True)
@@ -69,8 +74,9 @@ def test_argparse_output_is_printed_once():
         run(name, "--no")
 
 
-@slow
-@pytest.mark.parametrize("context", [None, "spawn"])
+@pytest.mark.parametrize(
+    "context", [pytest.param(None, marks=pytest.mark.wide), *(pytest.param(x, marks=slow) for x in START_METHODS)]
+)
 def test_loader_processes_know_the_classes_of_the_script(context):
     body = f"""
         class Batch(list): pass
@@ -83,6 +89,27 @@ def test_loader_processes_know_the_classes_of_the_script(context):
     """
     run(write(body))
     assert_same_weights()
+
+
+@slow
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere torch's own watch is all there is for a direct child")
+@pytest.mark.parametrize("context", START_METHODS)
+def test_loader_processes_end_with_a_killed_rank(context):
+    body = f"""
+        def get_pid(_): return os.getpid()
+
+        if __name__ == "__main__":
+            worker = mh.join()
+            *_, loader = worker.prepare(*parts(num_workers=1, collate_fn=get_pid, multiprocessing_context={context!r}))
+            for pid in loader:
+                Path(f"loader-{{pid}}").touch()
+                worker.barrier()
+                os.kill(os.getpid(), signal.SIGKILL)
+    """
+    assert srun(2, write(body))[0] == 128 + signal.SIGKILL
+    pids = {int(path.name.removeprefix("loader-")) for path in Path().glob("loader-*")}
+    assert len(pids) == 2
+    wait_until(lambda: not any(x.pid in pids and x.status() != psutil.STATUS_ZOMBIE for x in psutil.process_iter()))
 
 
 @slow

@@ -226,9 +226,7 @@ class BatchReader:
     def _make_view(self, worker_init_fn: Any, **changes: Any) -> Any:
         """Return a loader that shares all attributes with the user's, except for those that divide its batches."""
         loader = self._loader
-        if loader.multiprocessing_context is None:
-            worker_init_fn = LoaderProcessInit(loader.dataset, worker_init_fn)
-        self._overrides.update(changes, worker_init_fn=worker_init_fn)
+        self._overrides.update(changes, worker_init_fn=LoaderProcessInit(loader.dataset, worker_init_fn))
         kind: type = type(loader)
         view: Any = object.__new__(_make_view_class(kind, tuple(self._overrides)))
         object.__setattr__(view, "__dict__", vars(loader))

@@ -118,12 +118,18 @@ class LoaderProcessInit:
         """
         if sys.platform == "linux":
             ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
-            if os.getppid() != self._parent:
-                os._exit(1)
+        if os.getppid() != self._parent:  # it has gone, or a fork server stands between, which outlives it
+            threading.Thread(target=_exit_with_parent, name="manyhands-parent-watch", daemon=True).start()
         # The loader's data set is our wrapper, but a user's function expects the original one.
         object.__setattr__(get_worker_info(), "dataset", self._items)
         if self._user_init is not None:
             self._user_init(number)
+
+
+def _exit_with_parent() -> None:
+    if (parent := multiprocessing.parent_process()) is not None:
+        parent.join()
+        os._exit(1)
 
 
 class _BatchDataset(torch.utils.data.Dataset[Any]):
