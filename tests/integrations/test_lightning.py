@@ -228,13 +228,15 @@ class Model(L.LightningModule):
     def configure_optimizers(self):
         return torch.optim.Adam(self.parameters())
 
-L.seed_everything(0, workers=True)
-for fold in range(2):
-    model, trainer = Model(), L.Trainer(strategy=ManyhandsStrategy("local(every=16)"), accelerator="cpu", max_epochs=2)
-    trainer.fit(model, torch.utils.data.DataLoader(torch.randn(50, 4), 8, shuffle=True, num_workers=1))
-    saved = Model.load_from_checkpoint(trainer.checkpoint_callback.best_model_path)
-    assert torch.equal(saved.layer.weight, model.layer.weight)
-print(f"workers: {trainer.world_size}")
+if __name__ == "__main__":
+    L.seed_everything(0, workers=True)
+    for fold in range(2):
+        model = Model()
+        trainer = L.Trainer(strategy=ManyhandsStrategy("local(every=16)"), accelerator="cpu", max_epochs=2)
+        trainer.fit(model, torch.utils.data.DataLoader(torch.randn(50, 4), 8, shuffle=True, num_workers=1))
+        saved = Model.load_from_checkpoint(trainer.checkpoint_callback.best_model_path)
+        assert torch.equal(saved.layer.weight, model.layer.weight)
+    print(f"workers: {trainer.world_size}")
 """
 LAUNCHERS = {
     "python": "",

@@ -9,6 +9,7 @@ if __name__ == "__main__":
     import torch
     import transformers
 
+    transformers.logging.disable_progress_bar()  # a bar's semaphore would outlive the test that asks first
     for request in sys.stdin:
         task, folder, samples = json.loads(request)
         pipeline = transformers.pipeline(task, folder)

@@ -292,7 +292,7 @@ def test_another_program_cannot_replace_the_model(monkeypatch):
 @pytest.mark.slow
 def test_an_endless_script_is_killed_with_its_children():
     child = "import subprocess\nPath(str(subprocess.Popen(['sleep', '100']).pid)).touch()\n"
-    loader = "loader = DataLoader(torch.randn(8000, 4), 8, num_workers=1)"
+    loader = "loader = DataLoader(torch.randn(8000, 4), 8, num_workers=1, multiprocessing_context='fork')"
     _, runner = time_once(SETUP + child + loader + LOOP.replace("3", "10**9"), seconds=0.1)
     pid = int(Path(*runner.discarded).name)
     wait_until(lambda: guards._status(pid)[0] in ("", "Z"))

@@ -49,7 +49,7 @@ EVERYTHING_RANDOM = """
 class Augmented(Dataset):
     def __len__(self): return 45
     def __getitem__(self, i): return x[i] * random.uniform(0.5, 2) + np.random.rand(), i % 3
-data, options["num_workers"] = Augmented(), 1
+data, options = Augmented(), options | dict(num_workers=1, multiprocessing_context="fork")
 model = nn.Sequential(nn.Linear(6, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Dropout(), nn.Linear(16, 3))
 def loss_of(x, y):
     x = torch.stack([row * random.random() for row in x]) + torch.randn_like(x)
