@@ -16,7 +16,7 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -33,6 +33,7 @@ _SQLITE_HEADER = b"SQLite format 3\0"
 _SHARED_MAPPING = re.compile(rb" rw-s [^/\n]*(/.*)")
 #: How long killed processes get to vanish. One that waits for a disk may take longer, and then ends by itself.
 KILL_TIMEOUT_S = 2.5
+TRACKER_TIMEOUT_S = 1.0
 
 
 def signal_processes(pids: Iterable[int], name: str) -> None:
@@ -42,13 +43,34 @@ def signal_processes(pids: Iterable[int], name: str) -> None:
             os.kill(pid, signal.Signals[name])
 
 
-def signal_workers(pids: Iterable[int], name: str) -> None:
+def signal_workers(pids: Collection[int], name: str) -> None:
     """Signal workers that each lead a process group. Their children get Ctrl-C too, as they would from a terminal."""
     if name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"):  # a script may need its loader's processes to save
         signal_processes(pids, name)
     else:
+        if name == "SIGKILL":
+            _let_trackers_finish([pid for pid, _, group in _iter_processes() if group in pids])
         for pid in pids:
             system.signal_group(pid, name)
+
+
+def _let_trackers_finish(pids: Collection[int]) -> None:
+    """If multiprocessing's resource trackers are among some processes, kill the others and wait for them to end.
+
+    They remove the semaphores of a loader's queues then, which would stay in /dev/shm until a reboot.
+    """
+    if trackers := set(filter(_is_tracker, pids)):
+        signal_processes(set(pids) - trackers, "SIGKILL")
+        deadline = time.monotonic() + TRACKER_TIMEOUT_S
+        while any(map(_is_tracker, trackers)) and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+
+def _is_tracker(pid: int) -> bool:
+    try:
+        return b"\0from multiprocessing.resource_tracker import" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    except OSError:
+        return False
 
 
 def get_exit_code(process: ChildProcess) -> int | None:
@@ -91,6 +113,7 @@ def _prctl(option: int, value: int) -> None:
 
 def kill_descendants() -> None:
     """Kill and reap all descendants, including those that they start meanwhile."""
+    _let_trackers_finish(_list_descendants())
     deadline = time.monotonic() + KILL_TIMEOUT_S
     while (pids := _list_descendants()) and time.monotonic() < deadline:
         signal_processes(pids, "SIGKILL")
@@ -147,13 +170,18 @@ def find_open_files(paths: Collection[str], if_unknown_s: float = 2.0) -> list[s
     return found
 
 
-def _list_descendants() -> list[int]:
-    """Unlike psutil's ``children``, skip the processes that ``hidepid`` makes unreadable instead of raising."""
-    children = defaultdict(list)
+def _iter_processes() -> Iterator[tuple[int, int, int]]:
+    """Yield each process with its parent and its group. Unlike psutil, skip those that ``hidepid`` makes unreadable."""
     for name in filter(str.isdecimal, os.listdir("/proc") if sys.platform == "linux" else ()):
         with contextlib.suppress(OSError, IndexError):
-            parent = Path(f"/proc/{name}/stat").read_bytes().rpartition(b")")[2].split()[1]
-            children[int(parent)].append(int(name))
+            fields = Path(f"/proc/{name}/stat").read_bytes().rpartition(b")")[2].split()
+            yield int(name), int(fields[1]), int(fields[2])
+
+
+def _list_descendants() -> list[int]:
+    children = defaultdict(list)
+    for pid, parent, _ in _iter_processes():
+        children[parent].append(pid)
     found = children.pop(os.getpid(), [])
     for pid in found:  # which grows
         found += children.pop(pid, [])
