@@ -116,7 +116,7 @@ class TrialKeeper:
             try:
                 ending = _wait(script, runner, signals, output, began + (sweep.timeout_s or math.inf))
             finally:
-                system.signal_group(script.pid, "SIGKILL")
+                processes.signal_workers([script.pid], "SIGKILL")
                 script.wait()
                 # It adopts orphans, so without a child there is nothing to search for.
                 with contextlib.suppress(ChildProcessError):

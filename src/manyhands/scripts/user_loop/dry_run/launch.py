@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 from manyhands._internal import torch_patches
-from manyhands._internal.host import system
 from manyhands._internal.registry import import_object
 from manyhands.communication.rendezvous_folder import PREFIX
 from manyhands.engine.autostart.launcher import list_python_words
@@ -28,6 +27,7 @@ from manyhands.engine.autostart.workspace.written import DENIED_WRITE, remove_tr
 from manyhands.errors import BadInput, FactoryFailed, WorkerFailed
 from manyhands.launch.groups.process_group import SubprocessGroup
 from manyhands.launch.groups.scripts import ScriptStart
+from manyhands.launch.supervision.processes import signal_workers
 from manyhands.launch.worker_group import start_script_group
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.scripts.user_loop.dry_run import protection
@@ -174,8 +174,7 @@ def open_script_group(
         try:
             yield group
         finally:
-            for pid in group.pids:
-                system.signal_group(pid, "SIGKILL")
+            signal_workers(group.pids, "SIGKILL")
 
 
 def run_protected(member: WorkerContext, folder: str, first_rank: int, job: str, arguments: list[Any]) -> Any:
