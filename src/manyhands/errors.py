@@ -29,8 +29,6 @@ A message says what was asked, what the rule is and what would work, in that ord
 and exceptions, so `escape_controls` makes it, and all other output, safe for a terminal.
 """
 
-from __future__ import annotations
-
 import difflib
 import logging
 import re

@@ -4,8 +4,6 @@
 rather than a launch. A group in which a worker failed is replaced at the next use.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import dataclasses

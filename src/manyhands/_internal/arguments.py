@@ -4,8 +4,6 @@ A wrapper names the parameters that it knows, takes the rest as ``*args, **kwarg
 torch's computation only if they ask for nothing. Torch's own callers pass new keywords at their defaults.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ A `Cache` holds measurements that can be taken again, so it never raises: an ent
 miss, and one that cannot be written is dropped. Entries are written atomically, so processes can share a cache.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tells whose code a frame runs, and finds the user's line on a stack. Installed libraries are not the user's."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import functools

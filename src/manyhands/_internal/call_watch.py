@@ -3,8 +3,6 @@
 They lie above the engine's mode, where they see each call whether it is replayed or computed.
 """
 
-from __future__ import annotations
-
 import itertools
 import weakref
 from abc import ABC, abstractmethod

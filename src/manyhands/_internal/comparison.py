@@ -4,8 +4,6 @@ Two correct programs round differently. Where that puts a number on the other si
 all that follows changes by up to a few per cent, so only such tensors get a wide tolerance.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple

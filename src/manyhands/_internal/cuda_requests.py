@@ -1,7 +1,5 @@
 """What the commands know of `engine.cuda_as_cpu` without loading it: its switch, its counts, and errors of CUDA."""
 
-from __future__ import annotations
-
 import collections
 import os
 import re

@@ -4,8 +4,6 @@ All threads share that generator, so winding it back, even for a moment, would g
 twice. It only moves forward here, and only if nothing else has moved it meanwhile.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

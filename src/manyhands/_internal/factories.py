@@ -4,8 +4,6 @@ A factory may be ours, torch's or the user's, so its signature is the only contr
 the call, with the nearest right one. An exception inside the factory passes through unchanged.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ The import creates so many objects that Python searches all of them repeatedly f
 as long as the process, so later searches skip them, too.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Files: reading text in any encoding that editors save, parsing within limits, and writing atomically."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import errno

@@ -8,8 +8,6 @@ This module imports nothing of the package but `errors` and the limits, because 
 compressors, models, meshes) print themselves with it.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 from collections import Counter

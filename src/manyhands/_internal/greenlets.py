@@ -4,8 +4,6 @@ For each of its errors, torch walks up the C stack, through at most 66 frames. B
 whatever its parent has written there since the start, and a walk that gets so far can crash the process.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable

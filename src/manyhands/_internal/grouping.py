@@ -1,7 +1,5 @@
 """Group items and compare tables of settings. Groups and keys keep the order in which they first appear."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 

@@ -1,7 +1,5 @@
 """Translate between the paths of the user's files on this machine and those of their copies on a host."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Follow the imports of a user's code through the user's own modules, without running any of it."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import importlib.metadata

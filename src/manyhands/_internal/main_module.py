@@ -1,7 +1,5 @@
 """A process that multiprocessing starts without a plain fork runs the user's main script again, unless it is hidden."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

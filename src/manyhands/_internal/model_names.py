@@ -3,8 +3,6 @@
 ``NAME`` is a name on the Hugging Face Hub or a folder. Options may follow in parentheses, as in any spec.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib.util

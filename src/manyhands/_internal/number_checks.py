@@ -1,7 +1,5 @@
 """Validation of numbers from the user, and upper limits on sizes. Booleans and infinity are rejected."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import sys

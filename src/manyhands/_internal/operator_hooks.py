@@ -1,7 +1,5 @@
 """Python kernels in torch's dispatcher. Unlike a mode, they see only their own operators, on all threads."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable, Mapping

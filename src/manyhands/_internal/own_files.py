@@ -1,7 +1,5 @@
 """Tell the files that manyhands has written from a user's files of the same names, before replacing any."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The wrappers of modules are kept in a weak table by identity, so a copy of a mod
 are called through the slot that `nn.Module.compile` uses. No wrapper keeps its object alive, unless its handler does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

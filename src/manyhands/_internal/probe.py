@@ -10,8 +10,6 @@ What cannot be copied, such as a lock or an open file, is shared. So is state ou
 globals that a class's methods use, and a list of the script's that a hook appends to.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

@@ -4,8 +4,6 @@ A quantity keeps the unit in which it was written, so that a file can be compare
 `Quantity.si`: bytes, seconds, bytes per second, operations per second.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The switch that overrules the native engine's decisions on what to record, so that those can be measured."""
 
-from __future__ import annotations
-
 import enum
 import os
 

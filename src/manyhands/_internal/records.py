@@ -1,7 +1,5 @@
 """Convert results into JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

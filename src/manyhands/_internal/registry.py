@@ -5,8 +5,6 @@ the contract test iterate it. An entry is imported only when it is asked for, so
 Classes outside this project are named ``my_pkg.module:Class``.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 import traceback

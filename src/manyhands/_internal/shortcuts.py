@@ -4,8 +4,6 @@ Each is a risk to every script, so a wrong result has to be traceable to one of 
 `benchmarks.engine.shortcuts` times it on the program that it was made for.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 

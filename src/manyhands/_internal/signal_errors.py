@@ -3,8 +3,6 @@
 A handler runs between any two instructions and may raise any class, so the class alone cannot tell.
 """
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import signal

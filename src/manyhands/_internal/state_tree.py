@@ -14,8 +14,6 @@ Messages between processes may also hold records: dataclasses and named tuples f
 are written as ``{"$record": [class name, fields]}``. Files hold none, so that classes can be renamed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping

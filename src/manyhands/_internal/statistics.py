@@ -7,8 +7,6 @@ Efron 1979. The interval is an approximation, and too narrow for few values: the
 values, so that it covers the true median in at most 1 − 2^(1−n) of cases: 50 % for 2 values, 75 % for 3, 94 % for 5.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import statistics

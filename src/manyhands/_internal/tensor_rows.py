@@ -3,8 +3,6 @@
 The data sets of other libraries go to the `BATCH_READERS`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import sys

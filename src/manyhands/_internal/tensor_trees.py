@@ -1,7 +1,5 @@
 """Lists the tensors in a structure, and tells which classes of tensors behave as torch's own do."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Mapping

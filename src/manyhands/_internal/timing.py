@@ -10,8 +10,6 @@ There are three remedies:
 A ``clock`` returns seconds; None stands for `time.perf_counter`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import statistics

@@ -5,8 +5,6 @@ fallback or by something that raises `BadInput` when it is called. A path begins
 the feature for the warning. If that is `ENGINE`, the default, the native library is not loaded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import inspect

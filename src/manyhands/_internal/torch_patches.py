@@ -4,8 +4,6 @@ A patch is a function that gets what it replaces and returns the replacement. Pa
 outermost, and may end in any order. One requested several times is applied once, and ends with the last request.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """Estimates how long torch would have taken for native work, from what it computes for recordings and checks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Breaks long lines between words for a terminal, which would break them anywhere. Files and pipes get whole lines."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import IO, Any

@@ -1,7 +1,5 @@
 """Train on real workers, either started here or by an external launcher such as torchrun, and return the result."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

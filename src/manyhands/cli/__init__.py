@@ -17,8 +17,6 @@ printed. Nothing here imports torch before a command needs it.
 This package may import all others but `integrations`.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

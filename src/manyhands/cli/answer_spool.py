@@ -1,7 +1,5 @@
 """Keep the answers of ``apply`` in a temporary file until all are known, since the columns depend on all of them."""
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import io

@@ -6,8 +6,6 @@ An option that is not given is absent from the result, so that a file can set it
 It uses argparse, because libraries that generate options from classes bypass the one text grammar and slow ``--help``.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Container, Sequence

@@ -1,7 +1,5 @@
 """Run a sweep here, on hosts or under Slurm; follow or stop a detached one; and write its report."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -15,8 +15,6 @@ Payload per rank, in the direction that communicates: 2(P−1)/P · n for a sum,
 which only a part is kept; counted as ``cut``. Groups of one rank send nothing. Double backward is not supported.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Sequence

@@ -17,8 +17,6 @@ the job's tensors alone until it has ended. Bytes are counted when the result is
 rank is blocked counts as communication.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

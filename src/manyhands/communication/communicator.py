@@ -10,8 +10,6 @@ Bytes are counted under one reference algorithm, whatever the transport does. Av
 differ; an infinite weight raises on all ranks in the same step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

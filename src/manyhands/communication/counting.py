@@ -21,8 +21,6 @@ Each operation is counted for a purpose (`Communicator.count_as`):
     consensus                  an evaluation, a checkpoint, the end of the run
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections import defaultdict

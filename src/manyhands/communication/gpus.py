@@ -1,7 +1,5 @@
 """Select a worker's GPU. The model and the transport both use this rule, so they cannot disagree."""
 
-from __future__ import annotations
-
 import torch
 
 

@@ -1,7 +1,5 @@
 """Find out which ranks share a host."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 

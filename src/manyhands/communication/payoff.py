@@ -8,8 +8,6 @@ One host would do all workers' computing, and the update once. That counts the P
 the estimate is high for short steps. The ranks' times go to rank 0 beside the collectives, and no rank waits for them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

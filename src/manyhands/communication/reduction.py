@@ -5,8 +5,6 @@ bit for bit and do not change from run to run. Gloo, NCCL and MPI sum in an orde
 rounding.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

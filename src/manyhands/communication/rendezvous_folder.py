@@ -6,8 +6,6 @@ whose lock is free. A process id would not do: another process may have it by th
 container that shares the temporary directory are not visible from here.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

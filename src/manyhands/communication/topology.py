@@ -3,8 +3,6 @@
 Rank order is row-major: the last axis varies fastest, as in ``torch.reshape`` and MPI Cartesian grids.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`accelerate`, which speeds up the training loops of one process with the native CPU engine."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

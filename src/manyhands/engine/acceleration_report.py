@@ -1,7 +1,5 @@
 """What `accelerate` reports: counts, times, and what the user can change for each reason that torch has computed."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import html

@@ -3,8 +3,6 @@
 A model appears when it is first called, and an optimizer when it has taken its first step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading
@@ -218,7 +216,7 @@ def _list_parameters(optimizer: Optimizer) -> list[Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def _list_owned(releases: dict[int, weakref.finalize[..., Any]]) -> set[int]:
+def _list_owned(releases: dict[int, "weakref.finalize[..., Any]"]) -> set[int]:
     owners = [entry[0] for release in list(releases.values()) if (entry := release.peek())]
     return {
         id(p) for x in owners for p in (own_parameters(x).values() if isinstance(x, nn.Module) else _list_parameters(x))

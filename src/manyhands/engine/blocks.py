@@ -5,8 +5,6 @@ tensors, so any code may run between blocks. A collective inside a block divides
 checking and the temporary gradients of a backward program take the memory of one block.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import functools

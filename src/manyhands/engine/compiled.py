@@ -5,8 +5,6 @@ of a batch changes for the first time. Gradients are those of ``eager`` up to ro
 computed by plain torch. On a GPU torch writes its kernels in Triton, which needs a compiler and Python's headers, too.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 import subprocess

@@ -11,8 +11,6 @@ reads stay as they were at capture.
 Cost: a copy of a batch for each shape, and activations and a second set of gradients that stay allocated.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import logging

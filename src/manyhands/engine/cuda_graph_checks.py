@@ -6,8 +6,6 @@ State outside the attributes of the modules and the loss, such as a global count
 engine computes a user's own forward only if a plan names it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Iterator

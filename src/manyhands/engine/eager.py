@@ -1,7 +1,5 @@
 """Plain torch: forward records a graph, backward walks it. Works for every model."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from torch import nn

@@ -9,8 +9,6 @@ pooling window are equal but for rounding, a gradient may go to the other one, a
 that cannot be recorded, single layers are native (`patches.layers`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -14,8 +14,6 @@ Guarantee: equal to `nn.BatchNorm` of one worker on the whole batch, including r
 summation.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable

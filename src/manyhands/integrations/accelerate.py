@@ -10,8 +10,6 @@ The Accelerator's methods combine the workers' values, but the functions of `acc
 weights and worker 0's optimizer; the state of a relaxed strategy or a compressor starts anew when they are loaded.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

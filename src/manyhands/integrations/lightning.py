@@ -18,8 +18,6 @@ Checkpoints are Lightning's own, with the synchronized weights and worker 0's op
 strategy, its servers or a compressor starts anew when one is resumed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

@@ -8,8 +8,6 @@
 batch with fewer samples than workers. ``fabric.strategy.worker.mean`` and ``gather`` count each sample once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

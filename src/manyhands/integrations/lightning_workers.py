@@ -1,7 +1,5 @@
 """What the strategies for Lightning's Trainer and Fabric have in common: ranks, collectives and loaders."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import socket

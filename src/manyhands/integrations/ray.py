@@ -7,8 +7,6 @@ Ray places the processes, and carries the function and its results in its own fo
 Ranks on a single node listen on loopback. On several nodes they listen on the nodes' addresses, without authentication.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

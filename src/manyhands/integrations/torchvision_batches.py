@@ -4,8 +4,6 @@
 first samples of each data set and transform are read both ways, and any difference leaves them to the ordinary path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 

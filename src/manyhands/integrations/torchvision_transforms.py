@@ -3,8 +3,6 @@
 A batch is an array of samples, rows, columns and channels, which holds bytes as long as torch would have PIL images.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable, Hashable, Iterator, Sequence

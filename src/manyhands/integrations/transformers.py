@@ -9,8 +9,6 @@ A checkpoint has the usual model files. The state of optimizer and strategy is i
 stock Trainer does not read. Hosts without a shared disk each get a copy of the checkpoints.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

@@ -4,8 +4,6 @@ Every worker reads all batches, computes one in P of them, and gets the others' 
 the losses, predictions and labels of a single process. A split model needs all workers for each batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Any

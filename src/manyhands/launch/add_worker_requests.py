@@ -6,8 +6,6 @@ the name, so a request is either taken or withdrawn, and an answer can still be 
 can never be joined says why in ``.join/refusal``. Only users who may write to the folder can ask.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

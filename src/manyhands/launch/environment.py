@@ -3,8 +3,6 @@
 Only the launchers' own variables are read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

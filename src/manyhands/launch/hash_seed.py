@@ -4,8 +4,6 @@ Each interpreter otherwise draws its own, so a label map such as ``enumerate(set
 The seed is a constant, since the map must also survive a restart or a resume, under any launcher.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

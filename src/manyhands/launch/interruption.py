@@ -8,8 +8,6 @@ Meanwhile no worker waits for another's training, and a run that is not asked pa
 The supervisor of ``--hosts`` asks for the same with SIGUSR1, in order to restart the run on more hosts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import signal

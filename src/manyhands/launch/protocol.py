@@ -9,8 +9,6 @@ During a job the launcher may send `HALT`, to which each worker answers with `St
 `PAUSE` followed by a step (`interruption`). These are raw bytes, which the worker's reader thread handles by itself.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -3,8 +3,6 @@
 Such a worker has one job, which is a context manager: it is entered before the script, and left when that has ended.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import faulthandler

@@ -8,8 +8,6 @@ processes from our own fork server, or in those of the mpi wheel's own ``mpiexec
 Unix socket.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

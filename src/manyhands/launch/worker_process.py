@@ -5,8 +5,6 @@ a program. A job is ``module:function`` with arguments that can be sent as `mess
 ``function(member, *arguments)``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import os

@@ -5,8 +5,6 @@ partitions and engines stay behind. The whole model takes each value from the fi
 those of the first replica: in a pipeline, that is the stage that runs the module.
 """
 
-from __future__ import annotations
-
 import logging
 import weakref
 from collections import deque

@@ -5,8 +5,6 @@ same step; otherwise at the next synchronization (`STOP_CHECK_INTERVAL`). A run 
 messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

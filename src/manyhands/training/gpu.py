@@ -1,7 +1,5 @@
 """Train on a GPU without waiting for it in every step."""
 
-from __future__ import annotations
-
 import copy
 import math
 import time

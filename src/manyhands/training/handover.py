@@ -5,8 +5,6 @@ far, so that the summary covers the whole run, and the user's callbacks with the
 on, the old group continues training.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """The job that every worker of `mh.train` runs: set up the run, open its log, and train."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator, Sequence

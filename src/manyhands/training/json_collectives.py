@@ -1,7 +1,5 @@
 """Gather and broadcast Python values over a communicator, encoded as JSON and tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 It depends on no particular strategy, transport or partitioning, only on `Worker.step` and `Worker.synchronize`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """What a plan takes from the machines on which its ranks run."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 

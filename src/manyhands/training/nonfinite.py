@@ -1,7 +1,5 @@
 """Handle a step whose loss is not finite: find the offending samples, and skip it if ``nonfinite="skip"``."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

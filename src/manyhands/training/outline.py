@@ -4,8 +4,6 @@ This process makes every rank's part as its worker would, and passes samples thr
 bytes here as in training. Times are not predicted.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Partition the model among the ranks: validate the plan before workers start, then apply it in every worker."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import Callable, Mapping

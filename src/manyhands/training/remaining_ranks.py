@@ -5,8 +5,6 @@ axes that partition the model are the user's choice, so a plan may work on only 
 told which, and starts the largest that its hosts allow.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

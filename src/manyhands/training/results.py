@@ -1,7 +1,5 @@
 """The messages from a run's workers to its launcher: status reports, and a final `RunOutcome` or `RunHandover`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

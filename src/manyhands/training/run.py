@@ -1,7 +1,5 @@
 """The state of a run on one rank, and the options for watching and saving it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Prepare a run from a task and a plan: data, model, optimizer, replica, worker."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

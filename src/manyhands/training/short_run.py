@@ -4,8 +4,6 @@ Workers must stop at the same step, and each such decision needs a synchronizati
 few times, and each time broadcasts the step of the next check.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

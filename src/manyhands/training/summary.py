@@ -1,7 +1,5 @@
 """Record evaluations during a run, and build its summary at the end."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import platform

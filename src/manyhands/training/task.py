@@ -1,7 +1,5 @@
 """The `Task` class: what to train (model, data, loss, optimizer, schedule, length, seed …), independent of hardware."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

@@ -3,8 +3,6 @@
 Every default that depends on the machine comes from `describe_machine`, which tests replace.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

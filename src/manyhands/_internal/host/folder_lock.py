@@ -6,8 +6,6 @@ folder is released. A process id in it would be unreliable: it may belong to a n
 machine. Network file systems carry the lock to other hosts; where a file system has no locks, a run warns and goes on.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

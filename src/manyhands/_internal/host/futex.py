@@ -7,8 +7,6 @@ non-private futex operations. See Drepper, "Futexes Are Tricky" (2011).
 Cost on one machine: about 1 µs for a call that does not sleep.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import mmap

@@ -1,7 +1,5 @@
 """Identify the host that this process runs on."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -1,7 +1,5 @@
 """How long another host may be silent before it counts as lost."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from manyhands.errors import BadInput

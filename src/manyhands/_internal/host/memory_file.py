@@ -1,7 +1,5 @@
 """Anonymous files, which processes share by file descriptor and which vanish when the last descriptor is closed."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 

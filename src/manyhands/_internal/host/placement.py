@@ -4,8 +4,6 @@ With ``OMP_PROC_BIND``, loading OpenMP binds the main thread to its first CPU, a
 So a worker has to take its share before it imports torch. Only Linux has these calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools

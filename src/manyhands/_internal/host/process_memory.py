@@ -9,8 +9,6 @@ A process that trains one plan after another (as a study with one worker does) r
 would report the largest of all.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -5,8 +5,6 @@ slice, a Slurm job) holds for all groups inside it, so the lowest one on the way
 control groups are read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -3,8 +3,6 @@
 Job schedulers and build systems set long ones. Only the private folders of sockets move; other files stay in TMPDIR.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import sys

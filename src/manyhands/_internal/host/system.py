@@ -4,8 +4,6 @@ Features that only Linux has, such as futexes and Landlock, have modules of thei
 standard library, since the package's build runs it too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -1,7 +1,5 @@
 """Format numbers for tables, sentences and charts."""
 
-from __future__ import annotations
-
 import math
 
 #: Marks a missing value in a table.

@@ -4,8 +4,6 @@ A content-security policy allows only the page's own style sheet, by its digest,
 Equal documents give equal bytes.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Draw a curve with the characters of a terminal."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

@@ -1,7 +1,5 @@
 """The autograd engine, its nodes, the hooks of tensors, and gradient clipping."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Torch's compiler, and how to keep it from loading."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """What encloses the caller: autocast, transforms, tracing, a backward pass, a checkpoint or a profiler."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator

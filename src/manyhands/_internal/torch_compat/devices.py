@@ -1,7 +1,5 @@
 """What has to know that torch's factories are replaced, and where torch insists on a GPU."""
 
-from __future__ import annotations
-
 import array
 import ctypes
 import sys

@@ -1,7 +1,5 @@
 """Process groups and `DistributedDataParallel`, for transports and for scripts written for torchrun."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """Private kernels of torch, which replicas and the native engine call directly."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The iterators and the collation of data loaders."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """The stacks of function modes and dispatch modes."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import operator

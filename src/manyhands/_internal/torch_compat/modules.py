@@ -1,7 +1,5 @@
 """The state, hooks and calls of modules, and the internals of torch's own layers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Operators as a dispatch mode sees them, for recordings, partitions and predictions."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

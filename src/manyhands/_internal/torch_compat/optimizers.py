@@ -1,7 +1,5 @@
 """The hooks and flags of optimizers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

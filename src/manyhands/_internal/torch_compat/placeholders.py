@@ -1,7 +1,5 @@
 """Tensors whose operators are intercepted above autograd, of which the native engine makes its placeholders."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable, Iterable, Sequence

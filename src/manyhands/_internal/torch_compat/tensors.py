@@ -1,7 +1,5 @@
 """Versions, layouts, subclasses and storages of tensors, mostly for the native engine."""
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any

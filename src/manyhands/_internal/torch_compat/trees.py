@@ -1,7 +1,5 @@
 """Torch's pytrees, with which batches and outputs of any structure are taken apart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Decide in the launcher whether a run keeps its model in parts only, and check the plan without holding the model."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

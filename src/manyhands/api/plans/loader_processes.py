@@ -1,7 +1,5 @@
 """Choose how many processes fetch samples for each worker, for a plan with ``fetchers=auto``."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import time

@@ -3,8 +3,6 @@
 Predictions build them on the meta device (`prediction.large`), and training rejects those that its workers cannot hold.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -5,8 +5,6 @@ as fast as a larger one, so passes are small on every machine. Checkpointing tak
 only where the memory requires it.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ next sample. So no transport has to admit a new process to an existing group, an
 the larger group cannot start, one of the old size does.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """Check the options of `train`, and that all ranks of a launcher have called it with the same request and data."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import Any

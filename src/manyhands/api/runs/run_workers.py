@@ -1,7 +1,5 @@
 """Start the workers of a run, or join those that a launcher started; check and lock the run's folder."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

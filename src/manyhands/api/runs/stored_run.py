@@ -4,8 +4,6 @@ The stored plan decides what the ranks build, and so on which transport they tra
 that, only to exchange it. The checkpoint follows when the folders are locked (`training.checkpoints.newest`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """What `train` returns, and how the outcome of the workers gets into the caller's model."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path

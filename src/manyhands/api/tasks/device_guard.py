@@ -1,7 +1,5 @@
 """Give an API call its task's model and loss on the CPU: the user's own for training, and a probe otherwise."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable

@@ -5,8 +5,6 @@ more than chance would. The run itself trains on all training rows, until that e
 test set takes no part in either choice.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ The task's metrics and target accuracy depend on them, and so do ``keep_best`` a
 evaluations. A metric that no evaluation can produce is rejected here.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import warnings
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Workers that are started here get the samples with their task. The ranks of a la
 need them, so the first on each host leaves them in a private temporary file, which is removed once all have connected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

@@ -5,8 +5,6 @@ A task that names its length takes only the optimizer, and nothing if it also na
 Built-in data sets take no recipe, and a resumed run keeps what it began with.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Mapping

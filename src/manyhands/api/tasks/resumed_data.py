@@ -1,7 +1,5 @@
 """Read a file as a resumed run or an older program expects it, and notice if a run's tensors in memory are others."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import zlib

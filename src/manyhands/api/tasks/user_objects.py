@@ -1,7 +1,5 @@
 """Build the model and data that the user described, and attribute errors to the user's code where it raised them."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Turn a model's outputs into answers: a class and its probability, a number in the target's unit, or a text."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Write a run's model into a folder that its own library opens without manyhands."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """`mh.load`: the model of a run or an export, with its preprocessing and class names."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Score a trained model on a file with targets, beside what a constant answer achieves."""
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import math

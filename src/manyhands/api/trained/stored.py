@@ -1,7 +1,5 @@
 """Read the weights of a run or an export, and what is known of model and data. No code that a file names is run."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

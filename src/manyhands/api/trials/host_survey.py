@@ -5,8 +5,6 @@ each host's first rank     searches that host's best plan of its own, by real ru
 rank 0                     estimates the cost of plans, and decides
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

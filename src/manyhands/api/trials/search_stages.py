@@ -9,8 +9,6 @@ For another cluster, or with ``compute``, the first two stages are replaced by a
 after each unit of work. No unit is interrupted, so a search may take a few steps of one plan longer than its time.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

@@ -3,8 +3,6 @@
 The steps in which the native engine records or checks a program are not timed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

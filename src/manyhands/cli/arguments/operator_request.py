@@ -1,7 +1,5 @@
 """Build the model and inputs of ``manyhands operators`` from its options, and choose the layers' algorithms."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Adapt argparse: mistakes become `BadInput` with advice, commands are grouped, and shells get a completion script."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Declare the options that several commands have, and parse their values. Nothing here imports torch."""
 
-from __future__ import annotations
-
 import argparse
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Turn the options of ``manyhands sweep`` into a sweep and its folder, without writing anything."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The flags that `manyhands run` passes on to torch's launcher. They are listed here, since importing that is slow."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The commands, one module each. Importing them does not import torch."""
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import dataclass
 from typing import Protocol

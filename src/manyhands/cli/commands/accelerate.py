@@ -1,7 +1,5 @@
 """``manyhands accelerate``: run an unedited script with the native CPU engine."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``manyhands add-worker``: add a worker to a run in progress."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

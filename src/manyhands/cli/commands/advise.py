@@ -1,7 +1,5 @@
 """``manyhands advise``: time a script as it is, under ``accelerate``, and on several workers and hosts."""
 
-from __future__ import annotations
-
 import argparse
 
 from manyhands._internal.fast_import import paused_gc

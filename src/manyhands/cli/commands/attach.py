@@ -1,7 +1,5 @@
 """``manyhands attach``: follow a run that was started with ``--detach``, and fetch its results."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

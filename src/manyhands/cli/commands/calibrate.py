@@ -1,7 +1,5 @@
 """``manyhands calibrate``: measure this machine and write a cluster file."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``manyhands check``: compare a script on several workers with the same script in one process."""
 
-from __future__ import annotations
-
 import argparse
 
 from manyhands._internal.fast_import import paused_gc

@@ -1,7 +1,5 @@
 """``manyhands doctor``: show what works on this machine, what is missing and how to get it."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``manyhands export``: write the model of a run into a folder that its own library opens."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``manyhands list``: list the names in every registry, or one kind in detail."""
 
-from __future__ import annotations
-
 import argparse
 
 from manyhands.cli.arguments.parser import Parser

@@ -1,7 +1,5 @@
 """``manyhands operators``: measure the algorithms of a model's layers and choose among them."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

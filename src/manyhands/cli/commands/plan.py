@@ -1,7 +1,5 @@
 """``manyhands plan``: show what each worker would hold and send; nothing is started."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``manyhands predict``: predict what one plan costs."""
 
-from __future__ import annotations
-
 import argparse
 
 from manyhands._internal.fast_import import paused_gc

@@ -1,7 +1,5 @@
 """``manyhands report``: write the report of a study's folder again."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``manyhands run``: run a script that has its own training loop on several workers."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from typing import Any

@@ -1,7 +1,5 @@
 """``manyhands scale``: simulate the time and cost of reaching a result as the number of workers grows."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

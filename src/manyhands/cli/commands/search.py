@@ -1,7 +1,5 @@
 """``manyhands search``: rank many plans by their time; after Ctrl-C, show the ranking so far."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from pathlib import Path

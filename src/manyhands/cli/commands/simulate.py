@@ -1,7 +1,5 @@
 """``manyhands simulate``: simulate one plan in virtual time."""
 
-from __future__ import annotations
-
 import argparse
 
 from manyhands._internal.fast_import import paused_gc

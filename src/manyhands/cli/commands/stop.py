@@ -1,7 +1,5 @@
 """``manyhands stop``: end a run that was started with ``--detach``, and fetch its results."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from manyhands.cli.arguments.parser import Parser

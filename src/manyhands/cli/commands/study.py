@@ -1,7 +1,5 @@
 """``manyhands study``: run many plans and compare them."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Mapping

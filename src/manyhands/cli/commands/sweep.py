@@ -1,7 +1,5 @@
 """``manyhands sweep``: run an unedited script once for each of many settings."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``manyhands train``: train one plan with real worker processes."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``manyhands verify``: check that every strategy trains as one process does."""
 
-from __future__ import annotations
-
 import argparse
 
 from manyhands.cli.arguments.parser import Parser

@@ -3,8 +3,6 @@
 It looks at versions, cores, memory, transports and data. Each transport is tried: two workers start and sum a vector.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import os

@@ -3,8 +3,6 @@
 Names need no torch import; details import what they describe.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import math

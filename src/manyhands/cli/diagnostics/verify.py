@@ -10,8 +10,6 @@ A small float64 model learns from batches that no number of workers divides even
 For a strategy that promises only an approximation the difference is shown, and it passes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import typing

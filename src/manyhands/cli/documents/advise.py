@@ -1,7 +1,5 @@
 """Present the result of ``manyhands advise``: a script's step time, and its speed-up with more workers."""
 
-from __future__ import annotations
-
 from manyhands._internal.reports.document import Document, Element, Section
 from manyhands._internal.reports.formatting import format_ms
 from manyhands._internal.reports.table import Table

@@ -1,7 +1,5 @@
 """Present a calibration: the host's speeds, a line for each transport and number of ranks, and the notes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from manyhands._internal.reports.document import Definitions, Document, Section

@@ -1,7 +1,5 @@
 """Present what ``manyhands operators`` measured and chose."""
 
-from __future__ import annotations
-
 from manyhands._internal.reports.document import Document, Element, Section
 from manyhands._internal.reports.formatting import format_bytes, format_count, format_seconds
 from manyhands._internal.reports.table import Table

@@ -1,7 +1,5 @@
 """Present a plan: its resolved settings, and a table of what each worker holds and sends."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

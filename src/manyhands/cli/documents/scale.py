@@ -1,7 +1,5 @@
 """Present the simulated time and cost of training as the number of workers grows."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 

@@ -3,8 +3,6 @@
 A command needs no code for it. Its ranks execute it as they would under torchrun.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Follow or stop a run that was started with ``--detach``, and fetch its results."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """``manyhands doctor --hosts``: show each host and each link, with what is wrong and how to fix it."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from typing import Any

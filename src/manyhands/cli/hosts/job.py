@@ -8,8 +8,6 @@ These are sent to the hosts:
 - up to a limit: the files and folders that other options name, and the files, not folders, among a script's arguments
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Execute a command with ``--hosts`` as their supervisor."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

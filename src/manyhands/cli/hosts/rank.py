@@ -1,7 +1,5 @@
 """The entry of each rank that ``--hosts`` starts."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import importlib

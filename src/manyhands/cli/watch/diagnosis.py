@@ -4,8 +4,6 @@ A worker that does not report or does not step comes first. Otherwise each possi
 that it costs, and the largest is named if it passes its threshold.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Lay out a run's snapshot as lines of text that fit a terminal, and as data for ``--json``."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import textwrap

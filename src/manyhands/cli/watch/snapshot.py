@@ -4,8 +4,6 @@ No age compares the clocks of two hosts. The newest report is as old as its file
 others are older by the difference of their times, which all come from rank 0's host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

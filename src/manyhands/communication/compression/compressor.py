@@ -15,8 +15,6 @@ The interface is ``aggregate``, not encode and decode, because low-rank schemes 
 a collective.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from abc import ABC, abstractmethod

@@ -20,8 +20,6 @@ Y. Lin, S. Han, H. Mao, Y. Wang & W. J. Dally (2018), Deep gradient compression:
 for distributed training, arXiv:1712.01887, algorithms 1 to 4.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

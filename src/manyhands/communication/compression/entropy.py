@@ -14,8 +14,6 @@ R. F. Rice (1979), Some practical universal noiseless coding techniques, JPL 79-
 the construction of minimum-redundancy codes; both codes on gradients: N. Strom (2015).
 """
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass
 from functools import cached_property

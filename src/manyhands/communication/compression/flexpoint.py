@@ -19,8 +19,6 @@ U. Köster et al. (2017), Flexpoint: an adaptive numerical format for efficient 
 arXiv:1711.02213. The paper's text that we have does not give α; history, β and γ are those of the public simulator.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import numpy as np

@@ -11,8 +11,6 @@ P. Micikevicius et al. (2018), Mixed precision training, arXiv:1710.03740; D. Ka
 BFLOAT16 for deep learning training, arXiv:1905.12322.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import ClassVar

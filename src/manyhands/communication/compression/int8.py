@@ -10,8 +10,6 @@ add up to the gradients.
 T. Dettmers (2016), 8-bit approximations for parallelism in deep learning, arXiv:1511.04561.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

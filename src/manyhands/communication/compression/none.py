@@ -5,8 +5,6 @@ Payload: n values, all-reduced. Guarantee: exact.
 P. Patarasuk & X. Yuan (2009), Bandwidth optimal all-reduce algorithms for clusters of workstations.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import torch

@@ -14,8 +14,6 @@ F. Seide, H. Fu, J. Droppo, G. Li & D. Yu (2014), 1-bit stochastic gradient desc
 distributed training of speech DNNs, Interspeech.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -18,8 +18,6 @@ T. Vogels, S. P. Karimireddy & M. Jaggi (2019), PowerSGD: practical low-rank gra
 optimization, arXiv:1905.13727, algorithms 1 and 2.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

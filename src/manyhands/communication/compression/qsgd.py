@@ -18,8 +18,6 @@ D. Alistarh, D. Grubic, J. Li, R. Tomioka & M. Vojnović (2017), QSGD: communica
 quantization and encoding, arXiv:1610.02132, lemma 3.1.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any, Literal

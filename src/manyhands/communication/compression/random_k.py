@@ -17,8 +17,6 @@ J. Wangni, J. Wang, J. Liu & T. Zhang (2018), Gradient sparsification for commun
 optimization, arXiv:1710.09854.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Any

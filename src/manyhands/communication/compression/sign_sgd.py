@@ -18,8 +18,6 @@ J. Bernstein, Y.-X. Wang, K. Azizzadenesheli & A. Anandkumar (2018), signSGD: co
 problems, arXiv:1802.04434; S. P. Karimireddy, Q. Rebjock, S. U. Stich & M. Jaggi (2019), arXiv:1901.09847.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import numpy as np

@@ -20,8 +20,6 @@ A. Sarfi, B. Thérien, J. Lidin & E. Belilovsky (2025), Communication efficient 
 arXiv:2508.15706.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

@@ -18,8 +18,6 @@ Strom's gradient includes the learning rate; here τ is in units of the gradient
 N. Strom (2015), Scalable distributed DNN training using commodity GPU cloud computing, Interspeech.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -21,8 +21,6 @@ Strom 2015; Skymind, Deeplearning4j 1.0, distributed training: gradient sharing 
 1e-4 and 1e-2, twice or half of τ in 20 steps, clip 5 every 5 steps).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -16,8 +16,6 @@ W. Wen, C. Xu, F. Yan, C. Wu, Y. Wang, Y. Chen & H. Li (2017), TernGrad: ternary
 distributed deep learning, arXiv:1705.07878.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 

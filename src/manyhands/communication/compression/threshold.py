@@ -9,8 +9,6 @@ values per power of two, for which one histogram gives exact counts and sums.
 that has been learned so far, in a short run as in a long one.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -10,8 +10,6 @@ A. F. Aji & K. Heafield (2017), Sparse communication for distributed gradient de
 J.-B. Cordonnier & M. Jaggi (2018), Sparsified SGD with memory, arXiv:1809.07599.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from torch import Tensor

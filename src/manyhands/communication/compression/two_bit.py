@@ -13,8 +13,6 @@ Guarantee: an approximation; with feedback, sent values and residuals add up to 
 Apache MXNet 1.x, Gradient compression (faq).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Compresses and averages each bucket in the background, for compressors that treat a model's tensors apart anyway."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

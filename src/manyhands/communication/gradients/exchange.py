@@ -1,7 +1,5 @@
 """Averages the buckets of one model's gradients exactly, and chooses the form in which each gradient travels."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 

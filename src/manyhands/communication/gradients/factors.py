@@ -11,8 +11,6 @@ Equal signatures promise equal bits. The ranks also compare their results in the
 count has doubled, and send gradients from then on if those differ.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 from collections.abc import Mapping

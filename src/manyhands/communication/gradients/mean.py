@@ -1,7 +1,5 @@
 """The weighted mean of one step's gradients. The weights travel once, ahead of the buckets, and are awaited last."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -4,8 +4,6 @@ A library numbers the ranks of each group from 0 and knows no training steps. Th
 whole world, also inside groups of groups.
 """
 
-from __future__ import annotations
-
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence

@@ -29,8 +29,6 @@ Random numbers: every rank starts with a copy of the caller's generator state an
 at each switch. A run leaves the caller's state unchanged.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import threading

@@ -3,8 +3,6 @@
 So the serial program is the parallel one with one worker, and needs no branches.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager

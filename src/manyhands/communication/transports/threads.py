@@ -12,8 +12,6 @@ Ranks run freely. Each sleeps on its own condition; all conditions share one loc
 Every wait has a deadline and ends at once when the world is aborted.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator, Sequence

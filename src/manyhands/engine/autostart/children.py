@@ -3,8 +3,6 @@
 A pool may kill its workers, or keep them beyond the end of their parent. So a child publishes while it trains.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

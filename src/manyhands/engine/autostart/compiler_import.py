@@ -5,8 +5,6 @@ compilation, or to read a setting. While it is not loaded, nothing is compiled, 
 other import of it ends all this.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Notices a script's `DistributedDataParallel`, and only then loads the code that exchanges its gradients."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Starts the real ``python script.py`` or a command with a start-up hook, so nothing of either has to be emulated."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib.util

@@ -1,7 +1,5 @@
 """The record that tells the start-up hook of a script's Python what the command has asked for."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

@@ -1,7 +1,5 @@
 """Joins the reports that the processes of one command leave in a folder. It loads no torch."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -3,8 +3,6 @@
 The status of ``sys.exit`` is seen, but not that of ``raise SystemExit``. A launcher gets that from the process.
 """
 
-from __future__ import annotations
-
 import atexit
 import builtins
 import ctypes

@@ -4,8 +4,6 @@
 By hand: ``python -m manyhands.engine.autostart.selftest``
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

@@ -1,7 +1,5 @@
 """Prints the uncaught errors of an accelerated script without the frames through which the engine passed calls on."""
 
-from __future__ import annotations
-
 import contextlib
 import dis
 import itertools

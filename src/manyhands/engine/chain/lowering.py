@@ -6,8 +6,6 @@ recorded (`TorchFunctionMode`, which does not affect other threads), and a layer
 (`torch_functions`).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import operator
 from collections.abc import Callable, Sequence

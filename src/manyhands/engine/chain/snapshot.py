@@ -3,8 +3,6 @@
 A loop, a callback, a loss or another module may change them at any time, so a chain checks before each use.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Iterable

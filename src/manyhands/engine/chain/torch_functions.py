@@ -3,8 +3,6 @@
 Torch computes functions without an entry in `HANDLERS`, and calls with other options.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

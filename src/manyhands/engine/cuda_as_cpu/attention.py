@@ -4,8 +4,6 @@ That takes the time and memory of all pairs of a query and a key. As in the GPU'
 list is left out, and ``mask_mod`` is not applied to a block that it lists as full.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

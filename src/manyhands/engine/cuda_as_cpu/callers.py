@@ -4,8 +4,6 @@ A script is told that there is a GPU, since it may insist on one. Torch and inst
 that they take their own ways for the CPU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

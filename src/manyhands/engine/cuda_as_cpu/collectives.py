@@ -1,7 +1,5 @@
 """Translates NCCL to gloo. NCCL looks only at the numbers of elements, and lets those of the ranks differ."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

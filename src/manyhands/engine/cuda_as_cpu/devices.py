@@ -5,8 +5,6 @@ computed tensor is a guess. It counts as on the GPU if it has gradients or comes
 copied by each move, so that an edit never reaches its source.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import numbers

@@ -4,8 +4,6 @@ Such a seed must not change what the host draws, as when each rank splits its da
 generator, from which `torch.randn` and its kind draw for the GPU. Dropout and checkpoints stay with the first.
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Translates the options by which a script asks a trainer for a GPU. The trainer itself is told that there is none."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

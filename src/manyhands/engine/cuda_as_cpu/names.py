@@ -1,7 +1,5 @@
 """Decides about the names of CUDA's modules that the table lacks. Each stops the script, unless it is known here."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Collection

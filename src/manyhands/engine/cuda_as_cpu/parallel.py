@@ -1,7 +1,5 @@
 """Computes `torch.nn.DataParallel` on one device, and `torch.nn.SyncBatchNorm`, whose kernels are only for GPUs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

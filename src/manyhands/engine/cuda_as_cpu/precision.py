@@ -4,8 +4,6 @@ A script that makes tensors of half precision by itself relies on autocast to mi
 tensor on it gets the CPU's autocast, which then also computes in float32 what CUDA's does.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Stands for CUDA's streams, events and devices. The CPU computes in order, and its memory is the process's."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import os

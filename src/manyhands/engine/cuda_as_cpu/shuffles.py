@@ -5,8 +5,6 @@ the host's draws alone, and has the state that the host's would have beside a GP
 seeds of loaders and samplers. Other values stay the global generator's, since its own would repeat the GPU's noise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The table of all translations, and the function that applies it."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import sys

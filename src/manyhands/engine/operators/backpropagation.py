@@ -17,8 +17,6 @@ Both forms cost up to 6 operations for each weight and sample, and keep every la
 the order of sums: the weights do not change between the samples of a batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from math import prod

@@ -15,8 +15,6 @@ needs 2k + 4. Guarantee: P synchronous workers draw the same noise as one (see `
 micro-batches. So they equal one worker until rounding moves a probability across its u.
 """
 
-from __future__ import annotations
-
 from math import prod
 from typing import Any
 

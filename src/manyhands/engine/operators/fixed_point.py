@@ -17,8 +17,6 @@ inputs dwarf the others. A sample or a row of weights that is not finite gives N
 Costs a byte for each weight, beside the floats, and a byte for each input during a call.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import functional as F

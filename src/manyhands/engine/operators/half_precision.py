@@ -1,7 +1,5 @@
 """Decides which types of half precision are computed in float32, because the processor has no instructions for them."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -11,8 +11,6 @@ Vanhoucke, Senior and Mao (2011), "Improving the speed of neural networks on CPU
 Each product costs 2 · samples · inputs · outputs operations.
 """
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 import torch

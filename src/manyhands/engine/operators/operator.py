@@ -5,8 +5,6 @@ has a default in the class, so a module becomes an operator when its ``__class__
 place in an optimizer. Torch computes every call that no algorithm takes: other devices and dtypes, autocast, tracing.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Any, ClassVar

@@ -3,8 +3,6 @@
 Both treat each element alone, so a large model is checked on every n-th element, which takes little memory.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections import defaultdict

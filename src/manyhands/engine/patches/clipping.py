@@ -3,8 +3,6 @@
 The norm differs from torch's by rounding. For a given norm the scaled gradients are torch's, bit for bit.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import ctypes

@@ -5,8 +5,6 @@ the compiled code once no program has run for a while. A backend that the script
 C++ compiler works, the plain Python stays.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -3,8 +3,6 @@
 Only what is clearly valid passes here. Anything else goes to torch, so its verdicts and errors stay the same.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

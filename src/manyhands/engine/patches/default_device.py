@@ -1,7 +1,5 @@
 """Makes ``torch.set_default_device("cpu")`` do without its function mode, which changes no call but hides each."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A layer keeps its class and runs its own Python, so copies, pickles, type checks and TorchScript see plain torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

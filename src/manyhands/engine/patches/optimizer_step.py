@@ -6,8 +6,6 @@ that a large update's square roots are rounded correctly, as in its fused step: 
 Any other optimizer runs its own step, whose calls `python_update` may replay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """Passes the options and the state of torch's optimizers to the native update kernel, ``mh_update``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter

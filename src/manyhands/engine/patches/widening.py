@@ -5,8 +5,6 @@ These kernels lie below autograd, so they serve backward passes, custom function
 their dtypes. They also see those operators' calls in float32, and so are registered only once half precision appears.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator

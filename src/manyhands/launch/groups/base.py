@@ -1,7 +1,5 @@
 """The interface of a worker group."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from typing import Any, Self

@@ -7,8 +7,6 @@ Workers are not forked from the launcher itself: such a child hangs once torch h
 multiprocessing's own server, which belongs to the user's program: it may be running already, with another hash seed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import signal

@@ -3,8 +3,6 @@
 On Windows and macOS (see `system.CAN_FORK`) each worker is a new Python that imports torch itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import multiprocessing

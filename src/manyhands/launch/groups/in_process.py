@@ -1,7 +1,5 @@
 """Workers inside this process: the process itself, or threads of it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """Workers started by ``mpiexec`` on this host. Tensors travel over MPI, and job messages over a private Unix socket."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import secrets

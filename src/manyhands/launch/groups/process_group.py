@@ -1,7 +1,5 @@
 """The base class of groups of worker processes: connections, jobs, failure handling and shutdown."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """Workers that are each a real ``python script.py``. Their start-up hook connects them (`launch.script_worker`)."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

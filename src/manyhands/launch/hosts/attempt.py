@@ -14,8 +14,6 @@ outlasts  whether a script's ranks would now go on without lost ones; they have 
 An agent sends ``abandoned`` when it interrupts its ranks, because the supervisor was silent for the whole grace period.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

@@ -1,7 +1,5 @@
 """Messages over the two pipes of an ssh connection: a line of JSON, followed by as many raw bytes as it announces."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """Compare the software of hosts, and decide how many workers each one starts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The supervisor's end of the connection to one host."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

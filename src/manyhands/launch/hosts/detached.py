@@ -4,8 +4,6 @@ The hosts treat the command's absence as an outage without an end. Another comma
 repeat the notices of the present attempt. So the record needs only what was known when that attempt began.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """What a host reports to the supervisor during an attempt, and what a rank is told about restarts."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Which hosts of a run can take part: reconnect to those that are lost, and keep unreliable ones waiting."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

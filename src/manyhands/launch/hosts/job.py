@@ -1,7 +1,5 @@
 """What a command runs on its hosts, and the files that it needs and writes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Names are not used: an ssh alias is no DNS name, and Debian maps a host's own name to 127.0.1.1.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import ipaddress

@@ -7,8 +7,6 @@
   its next ``worker.save``, so that what it does along with saving is complete.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import os

@@ -3,8 +3,6 @@
 Each message is numbered, and kept until the other side has confirmed it. A new connection begins with those.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

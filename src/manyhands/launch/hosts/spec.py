@@ -9,8 +9,6 @@ A host file has one host in each line, with optional settings; ``#`` begins a co
 A name is whatever ``ssh NAME`` reaches, so ports, keys and jump hosts belong into ``~/.ssh/config``.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

@@ -4,8 +4,6 @@ The remote command is always ``exec sh``, which every login shell understands. T
 standard input, so nothing that a user has typed passes through the login shell or appears in a process list.
 """
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import os

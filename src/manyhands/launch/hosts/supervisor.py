@@ -1,7 +1,5 @@
 """All hosts of one command: connect to them, check them, send them files, and run attempts on them."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ A worker that raises sends its error with its traceback; for one that is killed 
 others then fail as well, or wait in vain. The user sees the first cause, once.
 """
 
-from __future__ import annotations
-
 import signal
 import traceback
 from collections.abc import Mapping, Sequence

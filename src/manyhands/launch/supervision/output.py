@@ -3,8 +3,6 @@
 Each line of their standard error appears once: as rank 0 writes it, or else with the rank that has written it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

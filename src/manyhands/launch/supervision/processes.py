@@ -4,8 +4,6 @@ Finding those that have left its session or lost their parent takes Linux. Elsew
 the process groups of its ranks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os
@@ -25,7 +23,7 @@ from manyhands._internal.host import system
 if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
 
-    ChildProcess = subprocess.Popen[bytes] | BaseProcess
+type ChildProcess = subprocess.Popen[bytes] | BaseProcess
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36

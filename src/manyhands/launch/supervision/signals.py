@@ -3,8 +3,6 @@
 The first signal asks them to stop, and they get a grace period to save their work. A second one ends them at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -8,8 +8,6 @@ rejected. Decoding imports nothing, so the receiver must have imported the modul
 Messages are never stored.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from typing import Any

@@ -11,8 +11,6 @@ so that all workers share one copy of a data set's samples. Large tensors count 
 small for them, as in a container; the launcher then keeps a second copy.
 """
 
-from __future__ import annotations
-
 import copyreg
 import io
 import mmap

@@ -9,8 +9,6 @@ A worker may also hold *copies* of elements that it or another worker owns. They
 stay equal to them, but they are neither saved nor counted in a norm.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

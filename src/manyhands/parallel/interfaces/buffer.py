@@ -1,7 +1,5 @@
 """References to a model's buffers that stay valid when a forward pass assigns a new tensor, even of another shape."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal

@@ -7,8 +7,6 @@ In float16 the loss is scaled (Micikevicius et al. 2018, arXiv:1710.03740). A st
 not failed: its update is skipped and the scale is halved, as by `torch.amp.GradScaler`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -1,7 +1,5 @@
 """The record of what a run cost, or is predicted to cost: step time in parts, memory, bytes."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass, field

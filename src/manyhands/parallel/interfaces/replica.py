@@ -4,8 +4,6 @@ Users may implement the protocol structurally, so its members are never renamed.
 (``apply(piece, lo, hi)``), which covers sharded and replicated optimizers alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol

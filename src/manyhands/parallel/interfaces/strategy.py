@@ -4,8 +4,6 @@ A new strategy sets `Strategy.name` and implements `Strategy.start`, `Strategy.t
 a default. The base classes in `traits` group these defaults by topic.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence

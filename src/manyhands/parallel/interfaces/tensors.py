@@ -3,8 +3,6 @@
 Floating point is sent as it is, complex numbers as pairs, and the rest as int64.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

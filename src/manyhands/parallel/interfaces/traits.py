@@ -5,8 +5,6 @@ Every member has a default. A strategy overrides only those that are wrong for i
 other defaults follow from it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum

@@ -1,7 +1,5 @@
 """Data parallelism: every worker has the whole model and a share of the batch (pattern parallelism)."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ engine. Here the loss is a plain 0-dim tensor, and the tensor of ones is reused.
 torch; if this version does not have it, the public function is used.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

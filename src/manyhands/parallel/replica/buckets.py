@@ -4,8 +4,6 @@ Backward reaches the last layers first, so buckets are formed from the end of th
 them in that order, even if backward finishes them in another, because exchanges are matched by their order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import torch

@@ -7,8 +7,6 @@ the parameters: a convolution in channels-last memory stays so.
 This takes no memory beyond the model's; parameters in shared memory exist once for all workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

@@ -17,8 +17,6 @@ U. Köster et al. (2017), Flexpoint: an adaptive numerical format for efficient 
 arXiv:1711.02213, sections 3 and 4.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial

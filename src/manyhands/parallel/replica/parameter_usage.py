@@ -1,7 +1,5 @@
 """Track which parameters have received a gradient, since torch's optimizers skip those that have none."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """What all replicas' passes have in common: the model's arguments, the precision, and the rule for a summed loss."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -8,8 +8,6 @@ The result is exact. Rows are used only with optimizers that leave all other row
 without weight decay. With any other optimizer the table is dense like every parameter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

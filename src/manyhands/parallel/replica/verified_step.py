@@ -3,8 +3,6 @@
 A wrong program differs in every batch, and a near-tie only in some, so a step has several attempts.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 

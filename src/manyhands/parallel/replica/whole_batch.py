@@ -13,8 +13,6 @@ samples, or with fewer micro-batches than others, take part with zeros; in such 
 Under the plan's ``batch_norm`` they always are, since that model was not written to call the same layers everywhere.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -15,8 +15,6 @@ Approximation: a race decides which updates a gradient misses, so results differ
 parameters, server state and versions exactly, but the race may go differently. One worker is plain SGD bit for bit.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -20,8 +20,6 @@ A resume restores parameters and optimizer state exactly, but the race may go di
 for bit.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

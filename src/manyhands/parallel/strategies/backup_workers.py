@@ -23,8 +23,6 @@ the combined batch up to summation order. Rounds do not wait for workers that ha
 ones.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Mapping

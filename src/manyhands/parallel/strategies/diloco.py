@@ -40,8 +40,6 @@ upper bound where it depends on the values. Memory: the center and its velocity,
 Guarantee: none. It is an approximation, also with one worker, since a second rule works on top of the user's optimizer.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Mapping, Sequence

@@ -17,8 +17,6 @@ fetch=push=1 is the servers' optimizer bit for bit. A resume restores accumulate
 state.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

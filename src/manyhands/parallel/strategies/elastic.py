@@ -34,8 +34,6 @@ The consensus is the center. Payload per rank in every k-th step: 2(P−1)/P · 
 Guarantee: none; it is an approximation. A single worker has no spring.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

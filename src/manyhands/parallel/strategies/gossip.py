@@ -46,8 +46,6 @@ Payload per rank and exchange: d · n elements, where d is the graph's degree; w
 Guarantee: an exchange conserves Σ_p θ_p, up to rounding. It approximates lockstep SGD.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace

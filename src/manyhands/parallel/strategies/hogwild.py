@@ -27,8 +27,6 @@ Payload per rank and step: none. Approximation; results differ from run to run. 
 optimizer state exactly, but the race may go differently. One worker is plain SGD bit for bit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from dataclasses import dataclass

@@ -40,8 +40,6 @@ if state is averaged. Otherwise an approximation, because between synchronizatio
 With compression, what has been sent plus the residuals equals the workers' changes, up to rounding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal

@@ -16,8 +16,6 @@ Payload: none in any step; each average, at the end or for an evaluation, is cou
 Guarantee: only for one worker; otherwise an approximation.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -28,8 +28,6 @@ There is no quantized push-sum: omitted values would keep their weight, which bi
 ``gossip(graph='exponential')`` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Literal, get_args

@@ -14,8 +14,6 @@ or Adam, since each worker's state follows its own gradients, and with clipping,
 norm.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -28,8 +28,6 @@ Replicas are bit-identical, and results and resume are exact bit for bit for a m
 Buffers such as BatchNorm's depend on which units a worker took, which is a race.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence

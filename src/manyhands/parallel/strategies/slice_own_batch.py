@@ -10,8 +10,6 @@ Approximation for P > 1, with replicas bit-identical. A worker without samples d
 a sum is multiplied by P, so that a share stands for the whole batch.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

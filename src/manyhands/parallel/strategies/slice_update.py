@@ -9,8 +9,6 @@ Payload per rank and step: (P−1)/P · n elements.
 Guarantee: identical to one worker bit for bit, for element-by-element optimizers; replicas bit-identical.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -25,8 +25,6 @@ Approximation for s > 0; results differ from run to run. s = 0 equals one worker
 order where the update is stateless (plain SGD). A resume restores clocks, own parameters and optimizer state.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass

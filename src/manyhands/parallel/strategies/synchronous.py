@@ -29,8 +29,6 @@ Guarantee: N workers equal one worker on the combined batch up to summation orde
 a robust rule it is an approximation, since all workers have the same weight, as it is with lossy compression.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

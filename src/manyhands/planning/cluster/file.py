@@ -27,8 +27,6 @@ The last section handles the tables that `manyhands calibrate` adds under [measu
 unknown, implausible or in a wrong unit is rejected with its line, the unit and the plausible range.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import functools

@@ -14,8 +14,6 @@ A cluster may instead list its ``hosts`` by name, each with its own workers, spe
 and ``between`` stands for every link that no host lists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, get_origin, get_type_hints

@@ -7,8 +7,6 @@
 All of it is valid for one machine, its versions and its settings; a cluster file made from datasheets has none.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections.abc import Mapping

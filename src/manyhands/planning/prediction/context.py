@@ -1,7 +1,5 @@
 """Defines `PredictionContext`: the task, cluster, model and data for which a plan's time and memory are predicted."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

@@ -11,8 +11,6 @@ Guarantee: gradients equal the plain ones up to summation order (compared to `TO
 Memory: P additional gradients.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

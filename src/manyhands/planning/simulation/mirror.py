@@ -13,8 +13,6 @@ strategy declares that its ranks are symmetric in those. Work under such a serve
 count as this rank's computing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

@@ -6,8 +6,6 @@ numbers and grad mode. Autograd's own stack cannot be, so nothing may communicat
 whole models do not.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import heapq

@@ -9,8 +9,6 @@ Compressing and decompressing take time, too (`CodecCost`). Not counted: clippin
 arithmetic), and what a server in shared memory does with what is pushed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

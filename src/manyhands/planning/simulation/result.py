@@ -1,7 +1,5 @@
 """The result of a simulated run, and its trace in the file format of a real run's (`training.logging.trace`)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field

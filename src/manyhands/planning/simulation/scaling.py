@@ -1,7 +1,5 @@
 """Analyzes how the time to reach a training result changes with the number of workers."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Run a simulation: check its options, determine its costs, run it, and summarize it like a real run."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

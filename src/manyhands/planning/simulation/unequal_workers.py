@@ -3,8 +3,6 @@
 ``shares=auto`` and ``shares=hosts`` are simulated in the state to which training settles: all end their steps together.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

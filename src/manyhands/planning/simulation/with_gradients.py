@@ -13,8 +13,6 @@ training on shared memory with the same engine, bit for bit (with `batched` grad
 `batched.MIN_BATCHED_WORKERS` workers, up to summation order).
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from dataclasses import dataclass

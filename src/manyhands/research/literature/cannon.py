@@ -28,8 +28,6 @@ Payload per rank:
 Guarantee: equal to the whole network, up to the order of summation. Weights and activations take 1/P of the memory.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -27,8 +27,6 @@ Guarantee: equal to the whole network, up to the order of summation. The copies 
            outputs use the even ranks' copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

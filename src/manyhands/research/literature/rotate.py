@@ -17,8 +17,6 @@ Guarantee: equal to the whole network, up to the order of summation. Weights, gr
 memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

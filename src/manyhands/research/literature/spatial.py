@@ -27,8 +27,6 @@ It rejects convolutions after a module that does not work on tiles (other norms,
 than zeros, ceil_mode, padded average pooling, and tiles thinner than a halo.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -33,8 +33,6 @@ Sources:
     Student, The probable error of a mean, Biometrika 6(1), 1908.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

@@ -40,8 +40,6 @@ and ``[study]`` also takes
                                             # machine as needed, over 10 Gbit/s Ethernet
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import hashlib

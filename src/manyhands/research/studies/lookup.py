@@ -1,7 +1,5 @@
 """Lookup of a study by name or TOML file, with the changes that its user asks for."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import os

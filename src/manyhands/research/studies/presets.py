@@ -1,7 +1,5 @@
 """The built-in studies, each adapted to this machine: by default the largest number of workers is that of its cores."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The result of a study: its rows, one summary per cell, and the findings."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import shlex

@@ -9,8 +9,6 @@ A row is stored as soon as its run ends, so that an interrupted study loses only
 time writes to a folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """How many threads each trial gets, and how many trials a machine runs at once."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

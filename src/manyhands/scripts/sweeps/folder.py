@@ -10,8 +10,6 @@
 An attempt enters ``trials`` by one rename, which fails if another has. So a trial has one whole result, or none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

@@ -4,8 +4,6 @@ All trials are dealt at once, so that hosts go on while this machine sleeps or t
 out gets half of the longest queue. Each host is visited in a thread, so that a slow one delays no other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -3,8 +3,6 @@
 Its Pythons log what they open. For all other programs, the access times of its copies of the snapshot tell.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -3,8 +3,6 @@
 It is forked from the runner. When that dies, however it does, the keeper kills all that the script has started.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import errno

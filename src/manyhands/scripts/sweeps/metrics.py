@@ -1,7 +1,5 @@
 """The numbers that the user names: where a trial has them, their last value, and their course over its epochs."""
 
-from __future__ import annotations
-
 import dataclasses
 import glob
 import importlib.util

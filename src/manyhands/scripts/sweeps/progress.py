@@ -1,7 +1,5 @@
 """Shows a sweep's progress on standard error: a line for each result, and on a terminal a bar below them."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

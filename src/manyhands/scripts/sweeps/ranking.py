@@ -1,7 +1,5 @@
 """Ranks a sweep's settings by one metric, and tests whether its seeds can tell the first two apart."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

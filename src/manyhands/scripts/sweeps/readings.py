@@ -3,8 +3,6 @@
 Each reader yields them from the last to the first, since mostly only the last is wanted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import io

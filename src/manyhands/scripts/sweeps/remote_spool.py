@@ -1,7 +1,5 @@
 """The command's end of one host's `spool`. Its methods wait for the host, and raise `HostProblem`."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import tempfile

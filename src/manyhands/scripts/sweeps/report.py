@@ -1,7 +1,5 @@
 """Presents the results of a sweep, in the terminal and as a page."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

@@ -1,7 +1,5 @@
 """Reads all trials of a sweep's folder into rows, and writes them as ``results.csv`` and ``results.json``."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

@@ -1,7 +1,5 @@
 """Runs the trials of one machine, which come from the command, from a host's spool or from a task of Slurm."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

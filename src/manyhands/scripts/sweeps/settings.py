@@ -1,7 +1,5 @@
 """The settings of a sweep: their grid, and the arguments and name of each trial. Values are always text."""
 
-from __future__ import annotations
-
 import csv
 import io
 import math

@@ -1,7 +1,5 @@
 """What a running trial has to itself besides its cores: a number, a port, and GPUs."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

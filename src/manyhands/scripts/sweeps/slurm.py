@@ -4,8 +4,6 @@ The array is named after the sweep, so any later command finds it, also if the o
 As a program, this module is one task of the array.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import logging

@@ -4,8 +4,6 @@ The rank is a `TrialRunner`, which ends when the queue is empty. All state lies 
 the queue and fetches the results may leave, and another may take over.
 """
 
-from __future__ import annotations
-
 import array
 import contextlib
 import itertools

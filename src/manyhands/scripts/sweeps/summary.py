@@ -1,7 +1,5 @@
 """The mean and spread of a sweep's metrics over seeds or folds, as a table and as charts."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

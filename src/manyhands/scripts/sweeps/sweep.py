@@ -1,7 +1,5 @@
 """What every machine has to know to run the trials of a sweep."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

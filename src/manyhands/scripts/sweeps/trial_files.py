@@ -1,7 +1,5 @@
 """What a sweep asks of its trials' workspaces, and what becomes of the files that they write outside the project."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Finds the line of the user's script that has called into torch or manyhands."""
 
-from __future__ import annotations
-
 import os
 import sys
 from types import CodeType

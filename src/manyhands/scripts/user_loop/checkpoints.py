@@ -10,8 +10,6 @@ Under a launcher, hosts without a shared disk each get a copy of the checkpoint 
 them is enough to load.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """`join`: connect a script to the other workers that were started with it."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Resolve the plan for a user's loop, and reject options that only `mh.train` supports."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any

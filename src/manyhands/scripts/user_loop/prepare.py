@@ -1,7 +1,5 @@
 """Connects the user's models, optimizers and loaders to the coordinator: `LoopWorker.prepare`."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

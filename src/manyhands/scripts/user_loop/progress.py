@@ -1,7 +1,5 @@
 """Records how far a user's loop is: metrics, events and status in its folder, and what a restart needs to know."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

@@ -1,7 +1,5 @@
 """Measure the phases of each step of a user's loop, for `LoopWorker.report`."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import deque

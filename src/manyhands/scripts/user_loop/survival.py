@@ -5,8 +5,6 @@ among those that are left. Where that would train something else, or give the sc
 fail, and the supervisor restarts them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """`LoopWorker`: the object that `mh.join` returns to a script with its own training loop."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

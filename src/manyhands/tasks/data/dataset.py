@@ -4,8 +4,6 @@ An item is ``(inputs, target)``, each any pytree (dict, list, tuple, named tuple
 tensor of sample indices, and gets the same pytrees with a leading dim for the sample.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Find, download and read the files of the built-in data sets."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import http.client

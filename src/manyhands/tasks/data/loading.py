@@ -5,8 +5,6 @@ A user's factory may return `Splits`, ``(train, test)`` data sets, a single data
 iterable of such items, or a `torch.utils.data.DataLoader` over either.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

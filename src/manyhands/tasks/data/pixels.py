@@ -4,8 +4,6 @@ This needs a quarter of the memory in every worker. It is also faster: reading f
 would take longer than the division.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Pad token sequences of different lengths into batches: our own, and samples as Hugging Face's libraries make them."""
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import sys

@@ -6,8 +6,6 @@ same stream at every call. A resume restores the position of a stream with a ``s
 itself; otherwise the earlier samples are read again and skipped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import sys

@@ -7,8 +7,6 @@ which fill no window. A sample is a window. All windows have T targets, so a mea
 characters, however they are divided among workers.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from manyhands._internal.number_checks import check_integer

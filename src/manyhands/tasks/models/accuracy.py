@@ -10,8 +10,6 @@ every format that fits it. Counts and evidence are summed over chunks and worker
 decides once for all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum

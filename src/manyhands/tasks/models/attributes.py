@@ -4,8 +4,6 @@ Tensors, arrays, numbers, text and containers of them are packed as plain data, 
 the user's own classes. Of any other object only the type is seen, since rebuilding it would take pickle.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools

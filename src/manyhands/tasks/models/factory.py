@@ -5,8 +5,6 @@ shape of one sample without the batch, e.g. ``(1, 28, 28)``) or ``classes`` (the
 from the data set unless the user gave them. All other parameters are its own options.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

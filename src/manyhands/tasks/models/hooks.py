@@ -1,7 +1,5 @@
 """Let a model take a task's inputs and return what its loss takes, by hooks that training removes again."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ A copy is found by the tensor itself, which passes through micro-batches, engine
 the tensor's views, and is dropped when the tensor is written to or freed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

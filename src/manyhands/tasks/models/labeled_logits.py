@@ -3,8 +3,6 @@
 In a small model the output layer and the softmax are about half of a step, and most of its memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

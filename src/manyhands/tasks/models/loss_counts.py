@@ -5,8 +5,6 @@ weights, the loss is a mean over the labels that were kept. Two workers then equ
 these.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

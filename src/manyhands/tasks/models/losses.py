@@ -10,8 +10,6 @@ A dict of named terms may replace the mean or the total (see `LossTerms`). A los
 (``"mean"`` by default; a sum must set ``"sum"``) and ``l2`` (λ). Those here have both.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Mapping

@@ -12,8 +12,6 @@ sample. For any of them ``higher_is_better = False`` means that lower is better.
 Classification metrics (`classification_metric`) receive decoded labels instead, as a `DecodedBatch`.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ reads only its slices (`models.deferred`). Tensors are memory-mapped one by one,
 whole file, which a limit on a process's memory counts in full.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

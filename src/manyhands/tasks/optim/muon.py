@@ -7,8 +7,6 @@ UΣVᵀ is the singular value decomposition of the iteration's argument, and s d
 always iterates in bfloat16, for which most CPUs have no instructions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any

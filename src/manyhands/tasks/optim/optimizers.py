@@ -8,8 +8,6 @@ Three properties decide which plans an optimizer fits:
 - *One gradient a step*: every optimizer must have this property.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

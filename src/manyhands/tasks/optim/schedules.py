@@ -4,8 +4,6 @@ Without options, ``cosine`` falls over the whole run: where a schedule needs its
 filled in.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

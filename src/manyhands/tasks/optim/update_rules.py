@@ -23,8 +23,6 @@ whole vectors or rows of a table. State begins as zeros; a rule that needs other
 A parameter server supports the first three (`find_server_rule`), an update in slices all of them (`find_local_rule`).
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 The source announces each chunk to all ranks. So a deadline applies to one chunk, also on ranks that only wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 

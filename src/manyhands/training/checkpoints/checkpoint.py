@@ -20,8 +20,6 @@ into its files (`parts`), and the manifest describes what is read back. Cost of 
 twice (about 1.4 GB/s on one core), and room for one checkpoint more than ``keep``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

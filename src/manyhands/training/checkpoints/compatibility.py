@@ -4,8 +4,6 @@ A resume is either exact or rejected: one optimizer cannot use the state of anot
 other learning rates, and changing the sample order in the middle of an epoch would repeat some samples.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -8,8 +8,6 @@ Cost: training waits until the writer has sent the checkpoint once to each other
 sent. All functions are collective, and return the reasons of failures by rank.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Hand the final weights of a run to its launcher through files, which the launcher maps instead of reading them."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import tempfile

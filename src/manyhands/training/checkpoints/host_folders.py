@@ -4,8 +4,6 @@ Host names do not tell: hosts may share a network file system, and containers on
 rank leaves an empty token file in its folder for a moment, and looks for the tokens of the lower ranks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -5,8 +5,6 @@ estimates from the speed so far which step lies halfway to the due time. That ta
 checkpoint. At a look, workers synchronize as they do for a checkpoint by steps.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -6,8 +6,6 @@ newest checkpoint is the highest step of the latest attempt. An attempt's time i
 which it continues, so clocks that differ decide only between attempts that know nothing of each other.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import time

@@ -10,8 +10,6 @@ To change a default, or to add an option whose default changes what is learned, 
 `OLDER_DEFAULTS` under the current `FORMAT`, and raise that by one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from pathlib import Path

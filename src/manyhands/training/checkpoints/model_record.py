@@ -1,7 +1,5 @@
 """Keep with a run what is needed to use its model after the data, or the folder that the model came from, is gone."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Folders that lack it get a copy, with the files that a resume continues. A rank 
 from a temporary folder, which lies in memory if the disk is full.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

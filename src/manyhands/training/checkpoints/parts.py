@@ -8,8 +8,6 @@ If rank 0 cannot write, another rank takes its place (`PartWriter.delegate`).
 Unlike a file for each rank, common files can be opened by every safetensors reader and on every mesh.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -5,8 +5,6 @@ samples are exact; per-rank state (random streams, residuals, own buffers) resta
 worker joins, more is kept: see `restore_after_join`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Save a run's plan and checkpoints to disk, and resume the run from them."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -8,8 +8,6 @@ Both store the weights in the same file, so either loop can start from the other
 optimizers and schedulers. Keys marked `NotRequired` are missing in some older checkpoints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Any, NotRequired, TypedDict
 

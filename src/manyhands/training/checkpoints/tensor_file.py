@@ -8,8 +8,6 @@ full disk in an error of its own, and rejects overlapping views. Files are read 
 Cost: a contiguous copy of one tensor at a time, unless it is contiguous on the CPU already.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

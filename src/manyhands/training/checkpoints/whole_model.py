@@ -1,7 +1,5 @@
 """Assemble the full model from the ranks' shards, and extract a rank's shard from it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 import torch

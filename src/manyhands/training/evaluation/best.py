@@ -3,8 +3,6 @@
 It is a function of the history and has no state, so a resume on other workers needs no extra synchronization.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Accuracy, loss and metrics on a test set, where each sample counts once for any number of workers."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 from collections.abc import Callable, Mapping

@@ -10,8 +10,6 @@ rounding. Buffers are those of the weights. Cost: a vector as long as the parame
 each step.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ show. `Progress.update` is called in the hot loop: it looks at the clock and ret
 a second (0.2 ms each).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

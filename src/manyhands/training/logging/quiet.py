@@ -1,7 +1,5 @@
 """Silence manyhands' log warnings during work that the user did not ask for, such as a trial run."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ A full disk does not stop training: lines wait in memory (up to a limit) until t
 is dropped with one warning. A crash loses at most the last `FLUSH_EVERY_S` of metrics and no event.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import itertools

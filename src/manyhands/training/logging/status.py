@@ -5,8 +5,6 @@ worker is blocked. Workers on rank 0's host write their own files. The others po
 thread writes them, with its own time. No step waits for any of this, and a report that fails is dropped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

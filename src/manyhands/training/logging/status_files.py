@@ -4,8 +4,6 @@
 from the clock of rank 0's host. Nothing here imports torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

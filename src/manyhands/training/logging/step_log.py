@@ -4,8 +4,6 @@ If the strategy communicates in every step, the logged loss is that of the globa
 step that worker 0 chose by its clock during the previous all-reduce. Otherwise the loss is worker 0's.
 """
 
-from __future__ import annotations
-
 import time
 
 import torch

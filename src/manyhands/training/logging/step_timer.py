@@ -1,7 +1,5 @@
 """Measure this rank's step times, their breakdown, and the bytes sent."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import statistics

@@ -6,8 +6,6 @@ from `trace_recorder` for a real run, and from `simulation.result` for a simulat
 In a pipeline, ``1F0`` means stage 1, forward, micro-batch 0.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path

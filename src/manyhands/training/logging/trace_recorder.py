@@ -14,8 +14,6 @@ Clocks are `time.perf_counter`, which all processes of a Linux host share. Worke
 barrier before the first step, so to within its duration. On a GPU, compute is the time of the call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import platform

@@ -6,8 +6,6 @@ so each works on a thread of its own: no step waits for them, and one that fails
 ``trackers.json`` in the run's folder has their ids of the run, so that a resume continues the same record.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib.util

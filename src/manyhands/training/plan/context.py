@@ -1,7 +1,5 @@
 """The context that a plan is validated against, and the values that its options accept."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from manyhands._internal.host import system

@@ -4,8 +4,6 @@ A spec such as ``dgc(warmup=5)`` means something else once a default changes. Wi
 meaning. A spec is identified by its role: the field of `Task` or `Plan`, or the option of a strategy, that holds it.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

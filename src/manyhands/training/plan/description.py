@@ -3,8 +3,6 @@
 It combines a `Strategy` from ``strategies``, a `Cut` from ``partitions`` and a transport from ``communication``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Whether an engine can compute the user's model is decided by the engine itself o
 (`prediction.auto.engine_choice`).
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from manyhands._internal.registry import import_object

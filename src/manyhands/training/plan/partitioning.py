@@ -5,8 +5,6 @@ replica_average and slice_update. With only a pipeline, asynchronous, downpour a
 shared, threads and mpi.
 """
 
-from __future__ import annotations
-
 from manyhands._internal.factories import call_factory
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.registry import import_object

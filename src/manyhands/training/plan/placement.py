@@ -1,7 +1,5 @@
 """Choose a plan's number of workers, device, transport and mesh."""
 
-from __future__ import annotations
-
 import difflib
 import itertools
 from collections.abc import Iterator

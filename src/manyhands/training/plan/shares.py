@@ -1,7 +1,5 @@
 """Read and check a plan's ``shares``: in which proportions the workers divide a batch."""
 
-from __future__ import annotations
-
 import math
 
 from manyhands._internal.host.identity import is_launched_by_hosts

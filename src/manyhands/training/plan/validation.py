@@ -1,7 +1,5 @@
 """Resolve a plan's ``auto`` options and report all of its problems, before any process starts."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from dataclasses import dataclass, field

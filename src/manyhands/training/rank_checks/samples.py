@@ -7,8 +7,6 @@ constant on each rank: otherwise it is augmented from a generator of the data se
 Not compared: streams, which reading may consume; paths; and what fails to load in the child or takes too long.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

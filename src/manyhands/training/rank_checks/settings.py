@@ -4,8 +4,6 @@ Collectives match by order and size alone, so such ranks would abort inside the 
 that drift apart. All ranks see all descriptions, and raise the same `BadInput`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -16,8 +16,6 @@ Guarantee: a step has the samples that it has with equal shares. Who takes which
 only as runs on different numbers of workers do. A resumed run begins with equal shares.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import statistics

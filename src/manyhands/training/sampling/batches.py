@@ -1,7 +1,5 @@
 """Fetch the samples of each step, on demand or ahead in loader processes (``fetchers=``), and copy them to a GPU."""
 
-from __future__ import annotations
-
 import functools
 import threading
 import time

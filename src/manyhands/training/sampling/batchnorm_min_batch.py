@@ -1,7 +1,5 @@
 """Avoid forward passes with a single sample if the model has batch normalization, which needs a variance."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """Divide batches among workers in unequal proportions, which may change during a run."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 

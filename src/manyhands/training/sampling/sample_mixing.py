@@ -6,8 +6,6 @@ queues, undeclared sums and unmasked padding. It costs about two steps of one wo
 What begins later in training is not seen.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Sequence
 from typing import Any

@@ -14,8 +14,6 @@ once per epoch (guarantee).
 Cost: 8 bytes per sample and worker for the order, one ``torch.randperm`` an epoch, one slice a step.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Iterable, Iterator

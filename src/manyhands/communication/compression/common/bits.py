@@ -10,8 +10,6 @@ The Elias-Fano code of k ascending positions below n has a length that depends o
 bits for each: their lower r = ⌊log₂(n/k)⌋ bits, and a bitmap with a one at i + ⌊v / 2^r⌋ for the i-th position v.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

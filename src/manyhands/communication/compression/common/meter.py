@@ -11,8 +11,6 @@ vector. PowerSGD's C(x) is that of all workers together, so differences between 
 Votes have no magnitude, so they have no error either.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

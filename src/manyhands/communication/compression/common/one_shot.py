@@ -12,8 +12,6 @@ counted as ``control``) and then all make the same choice. So no one-shot compre
 exchange. With 4 bytes per entry, the dense route starts to win at k/n = 2/P entries.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, NamedTuple

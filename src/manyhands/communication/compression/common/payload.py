@@ -10,8 +10,6 @@ readable by itself: the scheme is a `OneShot` without its own momentum.
 Guarantee, with feedback: everything sent and e add up to all x, up to rounding.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 

@@ -3,8 +3,6 @@
 An entry is 4 bytes of index and 4 (or 8) of value; all indices come first, in ascending order.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Sequence

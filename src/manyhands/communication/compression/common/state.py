@@ -1,7 +1,5 @@
 """The structure of a flat vector, and a worker's persistent state for compressing it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Pure bookkeeping: nothing here blocks. An event knows when it is due, which rank
 0 waits in …". How a rank waits until then is defined by its `world.World`.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Sequence

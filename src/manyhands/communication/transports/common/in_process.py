@@ -5,8 +5,6 @@ and then all continue. A message is a copy in the receiver's mailbox. Both are *
 until an event is due depends on its `World`, so `single`, `threads` and `simulated` share all code that touches data.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar

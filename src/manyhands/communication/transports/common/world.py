@@ -5,8 +5,6 @@ threads    ranks run freely and sleep on conditions, each wait with a deadline
 simulated  one rank runs at a time, the one whose virtual clock is earliest
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import queue

@@ -5,8 +5,6 @@ deadline. So a rank waits for gloo's own collectives in short spells, and looks 
 for a message cannot be repeated, so for a long message a thread waits in the rank's place.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

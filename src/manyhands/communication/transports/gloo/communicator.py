@@ -1,7 +1,5 @@
 """The gloo communicator: connection setup, receiving as a parameter server, and recovery from dead workers."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

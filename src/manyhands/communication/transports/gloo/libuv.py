@@ -7,8 +7,6 @@ An unfinished operation is never destroyed, nor is its backend. The destructor w
 begun, and otherwise a late message would abort the process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import threading

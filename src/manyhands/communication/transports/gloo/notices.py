@@ -5,8 +5,6 @@ and the others continue, ``…-failed-3`` that they do not. So all workers see t
 noticed only by its two ends, and at different times.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

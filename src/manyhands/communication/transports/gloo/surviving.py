@@ -9,8 +9,6 @@ lack, and the remaining collectives are repeated. Unlike a vote after each step,
 while all is well, but one copy of what is exchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

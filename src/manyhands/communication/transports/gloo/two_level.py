@@ -1,7 +1,5 @@
 """Sums over several machines, on each of which the ranks first add up through shared memory."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -7,8 +7,6 @@ for a rank that alone has weight. Tensors are moved as bytes; half precision is 
 has the memory that ranks access one-sidedly, with locks and boards made of it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import sys

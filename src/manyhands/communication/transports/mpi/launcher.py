@@ -3,8 +3,6 @@
 Inside a scheduler's allocation both would start ranks on its other nodes, from where they cannot reach this process.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -14,8 +14,6 @@ MPI cannot tell a rank that another has failed. So a failing rank reports it on 
 deadline.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

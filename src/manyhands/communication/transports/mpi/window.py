@@ -22,8 +22,6 @@ Waits for locks and counters have deadlines, whose error names the missing ranks
 its failure. An access has no deadline, because MPI has no flush that can be polled.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import defaultdict

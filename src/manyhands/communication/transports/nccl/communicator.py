@@ -6,8 +6,6 @@ blocks the host, without a deadline, until the peer connects, so a backend for e
 cost of gloo is a copy to the host and back for what pipelines, gossip and some tensor schemes send.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from datetime import timedelta

@@ -19,8 +19,6 @@ Cost for 2 ranks on 2 cores: about 2 µs; for 8 ranks on 2 cores: three to five 
 A word for each rank also shows which ranks are missing.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

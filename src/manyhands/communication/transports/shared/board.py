@@ -10,8 +10,6 @@ writer, so there is no lock:
 Both sides store, fence and load, as in `barrier`: either the sleeper sees the post or the poster sees the sleeper.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable, Sequence

@@ -15,8 +15,6 @@ Linux only. Results are bit-identical from run to run and to `threads` and `simu
 The file is long because each operation has two versions, for symmetric and for staged memory, which belong together.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

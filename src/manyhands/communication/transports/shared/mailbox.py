@@ -13,8 +13,6 @@ A killed rank leaves complete messages, which are received, and perhaps the begi
 waits for the rest, or for room in a ring that is no longer emptied, gets `PeerLost`.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -9,8 +9,6 @@ all others. What the dead holder was writing may be incomplete; `RobustMutex.los
 Cost on one machine: under 1 µs if no other rank wants the lock.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import sys

@@ -3,8 +3,6 @@
 The first makes the memory file, and the others open it through ``/proc``. That also tells them when one has died.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Sequence

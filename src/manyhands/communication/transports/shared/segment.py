@@ -13,8 +13,6 @@ Header words (64 bit):
     from 8   a word for each rank: 1 if it is gone
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Track *symmetric* tensors, which all ranks allocate together in shared memory, and find each peer's copy of them."""
 
-from __future__ import annotations
-
 import bisect
 import math
 import mmap

@@ -4,8 +4,6 @@ Gloo takes the address of the host's name, but Debian and Ubuntu map that name t
 decides: the address is the one from which this host reaches the launcher's store or, if that is here, another rank.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

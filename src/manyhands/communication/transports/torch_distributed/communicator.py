@@ -23,8 +23,6 @@ Every rank must start and await the operations of a group in the same order. A `
 message whose `Work` is dropped. The file is long because it implements the whole `Communicator`.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

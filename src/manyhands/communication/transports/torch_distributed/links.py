@@ -10,8 +10,6 @@ and to the store. Operations on them then fail as if the peer had exited.
 error would not tell which host is silent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import logging

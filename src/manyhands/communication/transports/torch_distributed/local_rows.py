@@ -4,8 +4,6 @@ A backend is slow for a few bytes: gloo hands them to a thread that may wait 4 m
 the GPU and back, which makes the host wait for all kernels. Rank 0 listens in a private folder, until all have come.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import tempfile

@@ -6,8 +6,6 @@ draws a new ticket, and rank 0 answers each rank's newest ticket with the number
 to the ticket of a dead process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

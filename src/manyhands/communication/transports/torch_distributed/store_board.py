@@ -1,7 +1,5 @@
 """Counters and messages in torch.distributed's store, which a rank can read while others wait in a collective."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -4,8 +4,6 @@ It logs what a trial reads, and notices two trials that write the same file in p
 link before the script writes through it: a file becomes a copy, and a folder a real one with links in it.
 """
 
-from __future__ import annotations
-
 import _thread
 import atexit
 import contextlib

@@ -4,8 +4,6 @@ The view repeats the current folder's absolute path below its root, so that ``..
 translated, so compiled code and other programs see the same files as Python.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -4,8 +4,6 @@ This is a program of its own between the launcher and the script, since only a p
 namespace. The workers of one run share the workspace: the first builds it, and the others join.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import json

@@ -3,8 +3,6 @@
 Landlock (Linux 5.13) needs no privileges. The numbers are those of ``linux/landlock.h`` and ``linux/prctl.h``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import struct

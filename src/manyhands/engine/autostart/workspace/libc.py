@@ -1,7 +1,5 @@
 """Calls the C library, for the system calls that Python has no function for."""
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

@@ -4,8 +4,6 @@ With a user namespace around it, that needs no privileges (Linux 5.13). The uppe
 below the view's root. The numbers are those of ``linux/sched.h`` and ``linux/mount.h``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Looks up what a path means to a workspace. Each script imports this before its first line, so it imports little."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator, Mapping
 

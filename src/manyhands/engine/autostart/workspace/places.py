@@ -1,7 +1,5 @@
 """Decides which paths a script writes in place. All others are its own, so what is missed here damages nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

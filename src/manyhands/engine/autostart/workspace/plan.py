@@ -1,7 +1,5 @@
 """Chooses how a script's writes are kept apart on this machine, and builds and enters its workspaces."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

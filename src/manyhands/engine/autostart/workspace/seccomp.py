@@ -5,8 +5,6 @@ would break every ``cp -p`` and ``shutil.copy``. The numbers are those of ``asm/
 ``linux/filter.h`` and ``linux/seccomp.h``.
 """
 
-from __future__ import annotations
-
 import ctypes
 import platform
 import struct

@@ -1,7 +1,5 @@
 """The user's project at the start of a sweep. Each trial gets its code and small files from here."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import itertools

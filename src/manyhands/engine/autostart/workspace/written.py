@@ -1,7 +1,5 @@
 """Finds what a script has written in its view, and keeps only that."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """A chain of layers that the native library computes: forward, loss and backward of a batch in one call."""
 
-from __future__ import annotations
-
 import ctypes
 import weakref
 from collections.abc import Sequence

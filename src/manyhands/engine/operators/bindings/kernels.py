@@ -4,8 +4,6 @@ A kernel takes no integer for a pointer. Its memory comes from `point_to` or `pa
 so a call keeps alive all that it reads, whatever becomes of the caller's variables.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import ctypes

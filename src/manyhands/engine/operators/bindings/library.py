@@ -6,8 +6,6 @@ computes everything, and `explain_missing` explains why there is none.
 The interface is plain C, so one wheel serves all versions of Python and torch, and its users need no compiler.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import importlib

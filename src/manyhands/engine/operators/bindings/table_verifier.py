@@ -3,8 +3,6 @@
 A row that is seldom walked would otherwise hide a wrong name until a user's step reaches it.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple

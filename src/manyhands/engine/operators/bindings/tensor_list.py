@@ -1,7 +1,5 @@
 """Passes many dense float32 tensors to one native call, with a cheap check that their layout has not changed."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ library does, which depends on the processor and on torch's build. So each rule 
 a process, and torch computes the rule if a single bit differs.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import math

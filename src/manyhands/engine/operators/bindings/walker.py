@@ -8,8 +8,6 @@ come to it as an argument, or only the garbage collector could free either. Tens
 built-in functions.
 """
 
-from __future__ import annotations
-
 import ctypes
 import enum
 import functools

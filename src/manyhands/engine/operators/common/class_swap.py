@@ -3,8 +3,6 @@
 Only a module's class changes, so its parameters, hooks and names stay, and so does an optimizer that was made before.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from typing import Any, TypeGuard

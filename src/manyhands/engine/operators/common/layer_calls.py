@@ -1,7 +1,5 @@
 """Records with which inputs a model calls its layers, and repeats such a call without touching the model."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Gives a model the operators that make it faster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

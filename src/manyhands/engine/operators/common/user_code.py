@@ -3,8 +3,6 @@
 The answer depends only on where classes and functions were defined; their code is not read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import BuiltinFunctionType, FunctionType
 

@@ -1,7 +1,5 @@
 """The interface of a convolution algorithm."""
 
-from __future__ import annotations
-
 import functools
 from abc import ABC, abstractmethod
 from typing import ClassVar, NamedTuple

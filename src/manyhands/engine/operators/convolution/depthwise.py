@@ -7,8 +7,6 @@ walk over the images in strips, in place. All others are computed as in `implici
 groups. The workspace is about 100 kB for each thread. Its reference in plain torch is `direct.reference`.
 """
 
-from __future__ import annotations
-
 from manyhands._internal.registry import Reference
 from manyhands.engine.operators.convolution.native import ConvBlocking, NativeConv, get_panel_width
 from manyhands.engine.operators.convolution.problem import ConvPass, ConvProblem, PixelBox, ceil_div

@@ -6,8 +6,6 @@ The loops are blocked for registers and caches, as Zhang et al. 2018 describe. T
 needs no workspace, whatever the number of threads. It is slower than `implicit_gemm`, which copies them first.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import torch

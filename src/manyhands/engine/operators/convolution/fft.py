@@ -11,8 +11,6 @@ The workspace is up to five times the spectra of the inputs. Those of filters an
 channels at a time, since every filter's spectrum is as large as an image.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import torch

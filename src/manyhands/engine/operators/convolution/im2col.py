@@ -6,8 +6,6 @@ It supports every convolution and is plain torch; BLAS multiplies. The columns a
 inputs, and the workspace also holds a padded copy of the inputs and a reordered copy of the outputs.
 """
 
-from __future__ import annotations
-
 import itertools
 from abc import abstractmethod
 

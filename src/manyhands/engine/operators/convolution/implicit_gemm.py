@@ -8,8 +8,6 @@ that no inserted zeros are multiplied. It supports every convolution. The worksp
 one box of pixels and one panel of weights for each thread, about a megabyte whatever the batch.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.nn import functional

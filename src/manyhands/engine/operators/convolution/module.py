@@ -1,7 +1,5 @@
 """`torch.nn.Conv2d` with a choice of algorithms, each with its workspace and its traffic."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ The targets' pixels are split into boxes, their channels into panels of `get_pan
 ``native/conv/job.h``.
 """
 
-from __future__ import annotations
-
 import functools
 from abc import abstractmethod
 from collections.abc import Sequence

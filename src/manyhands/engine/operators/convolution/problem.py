@@ -6,8 +6,6 @@
 (r, s) in the kernel is a *tap*, and the inputs that one output needs are its *patch*.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

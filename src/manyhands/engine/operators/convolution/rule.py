@@ -4,8 +4,6 @@ The limits come from timing 1,300 random layers against torch 2.13 in the same l
 on one core with AVX2 (Zen 3). On other processors, where nothing was measured, only the large gains are taken.
 """
 
-from __future__ import annotations
-
 import functools
 
 from manyhands.engine.operators.bindings import library

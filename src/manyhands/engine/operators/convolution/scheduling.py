@@ -5,8 +5,6 @@ Every candidate gets an estimate in cycles of a core with two vector multiply-ad
 choice depends on sizes alone, so that results repeat. The constants were fitted on Zen 5 with AVX-512.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -6,8 +6,6 @@ The columns of a tile stay in the last-level cache between being written and mul
 megabytes whatever the batch. The halo, R − σ rows that adjacent tiles share, is copied twice.
 """
 
-from __future__ import annotations
-
 from manyhands._internal.registry import Reference
 from manyhands.engine.operators.convolution.im2col import UnrolledConv
 from manyhands.engine.operators.convolution.problem import ConvProblem, PixelBox

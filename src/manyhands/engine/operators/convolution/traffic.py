@@ -20,8 +20,6 @@ An algorithm's own estimate is a model of its loops: the reads and writes that m
 recently used number. It ignores cache lines and sets, and assumes that a cache holds the innermost block (32 kB).
 """
 
-from __future__ import annotations
-
 import math
 
 from manyhands.engine.operators.convolution.problem import ConvAxis, ConvProblem, ceil_div

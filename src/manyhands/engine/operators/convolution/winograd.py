@@ -12,8 +12,6 @@ from the whole tile, so `implicit_gemm` computes the calls whose results have ex
 The workspace is one transformed box of tiles for each thread: up to 18 kB for each channel, whatever the batch.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import torch

@@ -20,8 +20,6 @@ Results equal torch's up to rounding and repeat bit for bit. The kernels compute
 follow its setting for TF32. Triton compiles once for each mode and H, whatever the length and the batch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

@@ -27,8 +27,6 @@ Before a change of the C++ source:
 - ``python -m tests.engine.operators.spills LIBRARY.so`` lists the inner loops that ran out of vector registers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """Normalize the arguments of a recurrent module, and convert its results back to the caller's layout."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate

@@ -11,8 +11,6 @@ these), the allocator's rounding, or buffers inside a matrix product of torch's.
 sample had the full length. A module that is called twice before backward takes its budget twice.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

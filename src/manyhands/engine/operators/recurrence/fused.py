@@ -10,8 +10,6 @@ The algorithm ``fused`` takes one of the first two. For each row and layer, the 
 units, 5 H of a GRU and H of a plain layer. Appleyard, Kočiský and Blunsom 2016, arXiv:1604.01946.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 from collections.abc import Sequence

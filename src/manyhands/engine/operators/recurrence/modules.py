@@ -13,8 +13,6 @@ threads in `fused` (Appleyard et al. 2016), and what a budget counts in `budget`
     assert lstm.usage.peak_B == plan.peak_B <= 10_000_000
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from fractions import Fraction
 from typing import Any

@@ -5,8 +5,6 @@ A native call first pays for Python and for transposing the weights. It wins tha
 operators on each step of a GRU, a plain layer or a packed sequence, and its products are slow with few rows.
 """
 
-from __future__ import annotations
-
 import functools
 
 from manyhands.engine.operators.recurrence.fused import WIDE_UNITS, split_among_threads

@@ -18,8 +18,6 @@ in O(t² m) time.
 Gruslys, Munos, Danihelka, Lanctot and Graves 2016, "Memory-efficient backpropagation through time", arXiv:1606.03401.
 """
 
-from __future__ import annotations
-
 import functools
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 A sequence is a tensor [steps, batch, features], or [rows, features] if it is packed. A *row* is one sample in one step.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from itertools import pairwise

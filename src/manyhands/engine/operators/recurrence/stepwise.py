@@ -5,8 +5,6 @@ writes into the tape or the scratch. The cost is some ten calls from Python for 
 backward: on a GPU, expect that to be much slower than cuDNN. The formulas are those of `stack.reference`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

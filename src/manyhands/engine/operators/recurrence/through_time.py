@@ -7,8 +7,6 @@ Dropout draws the same masks as torch on the CPU. The exception is a schedule of
 of torch's mask cannot be drawn again by itself, so each block has its own seed, derived from torch's generator.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable, Iterable, Sequence

@@ -11,8 +11,6 @@ The idea is that of Song et al. 2017, who trade accuracy by leaving out outputs 
 The time is that of one batch, without the wait until the batch is full.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ The limit is on the sum of all layers' workspaces, so it also holds when each ke
 algorithm counts with the memory that it is seen to take.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import itertools

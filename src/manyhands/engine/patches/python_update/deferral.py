@@ -4,8 +4,6 @@ The calls since the last computation are a path in a tree, whose edges are table
 before needs no Python of ours, and one that has not adds an edge. Each node has the programs of its path.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 import struct

@@ -1,7 +1,5 @@
 """Computes deferred elementwise calls with one program, on the tensors where they lie."""
 
-from __future__ import annotations
-
 import functools
 import sys
 import weakref

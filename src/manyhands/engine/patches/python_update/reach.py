@@ -4,8 +4,6 @@ A collective, TorchScript, compiled code, an extension or another thread would m
 reaches only what it names, so this follows every name in every object that has been reached.
 """
 
-from __future__ import annotations
-
 import builtins
 import collections
 import dis

@@ -1,7 +1,5 @@
 """Places the buffers of native programs in one memory block, shared by programs that never run at the same time."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ Sizes and addresses are run-time values. Binding sizes evaluates a table of expr
 arena, and rewrites the words that depend on either.
 """
 
-from __future__ import annotations
-
 import collections
 import ctypes
 import functools

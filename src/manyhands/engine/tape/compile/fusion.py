@@ -2,8 +2,6 @@
 registers.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Encodes an elementwise loop (`Map`) for the kernel in ``kernels/map.cpp``, choosing tiles and registers."""
 
-from __future__ import annotations
-
 import ctypes
 import enum
 import functools

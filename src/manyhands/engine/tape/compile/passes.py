@@ -1,7 +1,5 @@
 """Optimization passes over a native program: dead code elimination and loop fusion."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Callable, Collection, Sequence
 

@@ -1,7 +1,5 @@
 """Ends a logged step that grows without a backward pass, or whose inputs cost more to copy than a program gains."""
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The estimates count calls, bytes and operations, in seconds of a slow processor.
 for bit. They are rough, so they never decide against a whole step that keeps coming.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ An array cannot lie in the program's arena, so it gets a copy, which is compared
 When the result becomes a real tensor, it moves into the array's memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 

@@ -4,8 +4,6 @@ An input is copied when a call first gets it, and compared with its copy at each
 program writes to one is copied back before the call returns. So no input is read late, and none is ever stale.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import functools

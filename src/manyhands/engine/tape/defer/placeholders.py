@@ -5,8 +5,6 @@ sees it: from TorchScript, `torch.func`, an extension or another thread. Torch t
 placeholder turns into its result, and the operator runs on those.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import weakref

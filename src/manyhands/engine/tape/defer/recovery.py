@@ -1,7 +1,5 @@
 """Lets torch compute deferred calls as it would have when they were made, although their arguments have changed."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

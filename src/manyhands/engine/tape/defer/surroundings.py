@@ -1,7 +1,5 @@
 """Finds the contexts of torch that change or observe its calls, inside which nothing is deferred."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ or another process can write, are copied at the start of a step and compared at 
 three more passes over them; only their version and their first bytes are compared.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 import warnings

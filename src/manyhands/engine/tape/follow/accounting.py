@@ -1,7 +1,5 @@
 """Adds the counts and times of a finished step to the statistics, and to what the policy knows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from manyhands.engine.tape.defer.costs import CALL_S, GAIN, TRANSITION_S

@@ -1,7 +1,5 @@
 """Hooks the user's modules and optimizers, so that their calls tell a `Follower` where training steps begin and end."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

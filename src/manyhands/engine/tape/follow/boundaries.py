@@ -1,7 +1,5 @@
 """Recognizes the calls at which a region may begin or has to end, other than those on parameters."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from types import FrameType

@@ -1,7 +1,5 @@
 """Takes the engine out of a training that it has given up, but for native updates and the loading of data."""
 
-from __future__ import annotations
-
 import threading
 import weakref
 

@@ -5,8 +5,6 @@ never calls the function again; the region's backward pass repeats the forward p
 tensors, and so it has to compute either all of the function or none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Generator

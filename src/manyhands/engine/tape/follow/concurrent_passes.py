@@ -4,8 +4,6 @@ Torch adds to a ``.grad`` under a lock of its own, which a program cannot take. 
 a pass, and such a pass waits for a program that has begun. Each side enters its table before it reads the other's.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import threading

@@ -4,8 +4,6 @@ Ranks match their exchanges by order, and one rank may replay a step that anothe
 order of its own buckets. Between two reducers the order is that of autograd, so no program spans two of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

@@ -1,7 +1,5 @@
 """Finds where the open region of a step ends, and lets its program compute it or records one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ That path is another function. It zeroes padded positions, reads an additive mas
 that is wholly masked, and skips submodules that were replaced. So the engine hides from these calls, and torch decides.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 A call without gradients, and a checkpointed function, are followed on their own while the step around them waits.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import functools

@@ -5,8 +5,6 @@ which would take placeholders for leaves, nor the calls of other threads. Most o
 dispatcher; the few that take its memory or its history directly are patched to compute it first.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """Rewrites some torch calls as others that a log can hold. Torch computes the same from either, up to rounding."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ involve neither a parameter nor a result of the step, such as slicing a batch, a
 A call that cannot be deferred ends a region, and the next call on a parameter begins another.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Mapping, Sequence

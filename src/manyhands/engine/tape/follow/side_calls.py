@@ -4,8 +4,6 @@ Such a call gets copies, and torch computes it at once: a metric under inference
 What it returns is no result of the step. A tensor that a call takes as a size or a value is replaced by its number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 They guard what `FollowedStep.begin_region` would look up, and Python can take over after them.
 """
 
-from __future__ import annotations
-
 import operator
 from typing import NamedTuple
 

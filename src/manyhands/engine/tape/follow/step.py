@@ -7,8 +7,6 @@ Three modules of functions work on a step:
     accounting  adds the counts and times of a finished step to the statistics
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import threading

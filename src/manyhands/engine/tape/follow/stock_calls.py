@@ -1,7 +1,5 @@
 """Skips the Python of a small `nn.Sequential` of torch's own layers, in evaluations and in replayed steps."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import threading

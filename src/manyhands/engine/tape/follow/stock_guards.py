@@ -4,8 +4,6 @@ Such a module makes the same calls for as long as its class, its attributes, its
 stay the very same objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Jumps over the calls of a stock module in a replayed step or region, wherever they come."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Hashable
 from threading import get_ident

@@ -4,8 +4,6 @@ The test runs in a process of its own. So it cannot wait for the caller's import
 settings and generator, leave a patch behind, or take the script with it in a crash.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Data types for the logged torch calls of a training step, in which numbered slots stand for arguments and results."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ An operator is admitted by ``tests/engine/tape/test_databases.py``, which record
 and replays it on other values. Names have no underscore at either end, so they include the in-place forms.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any

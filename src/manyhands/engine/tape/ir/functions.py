@@ -3,8 +3,6 @@
 Their Python then runs only while the step is logged, recorded or checked, which nothing can notice.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import threading

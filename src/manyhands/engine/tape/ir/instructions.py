@@ -3,8 +3,6 @@
 A size, stride, offset or argument may be a `Size` where it is annotated as an integer, and a `Real` where as a float.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

@@ -5,8 +5,6 @@ have any of the `OPERAND_DTYPES`, and results may be bool or of half precision. 
 and converts float32 and bool to int64. One sum, difference, product or comparison of int64 is exact.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

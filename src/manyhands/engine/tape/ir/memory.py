@@ -1,7 +1,5 @@
 """Compares and checksums the bytes of tensors. Version counters miss writes through NumPy, ``.data`` or C."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 

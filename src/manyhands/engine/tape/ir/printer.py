@@ -4,8 +4,6 @@ Buffers are numbered in the order of their first use: ``%0`` is yet to be placed
 ``%0+offset:dtype[shape]``, followed by its strides unless it is contiguous. ``!`` marks an effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@ A function can touch only what it names. So each global, attribute and outer var
 any other instruction with a name, such as an import or an assignment to a global, makes it impure.
 """
 
-from __future__ import annotations
-
 import argparse
 import builtins
 import dis

@@ -1,7 +1,5 @@
 """Why torch computes something in the place of a program. Decisions and advice never read the text."""
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

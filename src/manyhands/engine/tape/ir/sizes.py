@@ -5,8 +5,6 @@ for that step and leaves a *guard*, a condition that later sizes must meet to us
 which says whether two sizes are *always* equal, so that sizes which are equal by chance restrict nothing.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import operator

@@ -4,8 +4,6 @@ A deferred call may be played after such a context has ended. The kernels differ
 in whether they can be differentiated twice.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -1,7 +1,5 @@
 """Evaluates expressions in sizes, and plans the rows that make tensors of those sizes."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ The tests verify every program after every pass. Otherwise only the recorded ope
 that torch has filled without an operator. Sizes count with their recorded values, so that verifying leaves no guards.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Iterator, Mapping, Sequence
 

@@ -5,8 +5,6 @@ an optional mask, a softmax, an optional dropout and a second product. The backw
 nothing else may read what lies between the products, except for the gradient of an additive mask.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Sequence
 from dataclasses import replace

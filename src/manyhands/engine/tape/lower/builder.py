@@ -1,7 +1,5 @@
 """Collects the native program instructions emitted by the rules that lower ATen operators."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

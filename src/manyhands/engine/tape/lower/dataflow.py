@@ -4,8 +4,6 @@ A lowering rule that fuses several operators reads the earlier operators' operan
 later if nothing else needs them.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any

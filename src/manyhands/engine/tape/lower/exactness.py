@@ -5,8 +5,6 @@ Winograd's convolutions lose both, so those that write such a map look at their 
 gradients of the weights are the same.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A buffer is reordered as a whole, and every view of it follows. So values and al
 view that strides cannot express afterwards, as ``x.view(len(x), -1)``, stays as it is.
 """
 
-from __future__ import annotations
-
 import collections
 import functools
 from collections.abc import Collection, Mapping, Sequence

@@ -4,8 +4,6 @@ The forward pass has the same product many times. The backward pass adds up prod
 product of a sum. What is no longer read is dropped with the dead code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace
 from typing import Any

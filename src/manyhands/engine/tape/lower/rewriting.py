@@ -1,7 +1,5 @@
 """What the passes share that rewrite recorded operators before these are lowered."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Collection, Hashable, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Each result of the forward pass is rounded as torch rounds it, and is stored in 
 memory than torch, and ties and overflows stay what they are. Loops over elements and products convert by themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import replace
 from typing import Any

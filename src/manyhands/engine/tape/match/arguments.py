@@ -1,7 +1,5 @@
 """Decides which numbers among a call's arguments are inputs, and plans the rows that match the arguments."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Container, Mapping, Sequence
 from typing import Any

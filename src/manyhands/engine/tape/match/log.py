@@ -1,7 +1,5 @@
 """Logs the torch calls of a training step while torch computes them, and rejects steps that cannot be replayed."""
 
-from __future__ import annotations
-
 import copy
 import functools
 import weakref

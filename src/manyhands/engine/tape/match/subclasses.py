@@ -5,8 +5,6 @@ the result. The call is followed on plain aliases of its arguments. The cast ret
 stands for a plain result, and takes over its memory and history when the region ends.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Turns the integers that differ between logs into symbols, and binds those in later steps."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

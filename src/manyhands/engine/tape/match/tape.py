@@ -4,8 +4,6 @@ Only computation is deferred. At a call that draws, changes an input, may raise 
 program runs up to there. `Tape.recover` lets torch compute the calls so far, and placeholders turn into results.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -8,8 +8,6 @@ A comparison in Python, after ``item()``, cannot be seen. So a loop also counts 
 each round computes from the last round's and from something new. There may be one such number for each sample.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, NamedTuple

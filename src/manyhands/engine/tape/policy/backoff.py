@@ -1,7 +1,5 @@
 """Leaves code to torch for ever longer while following it gains nothing."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from manyhands.engine.tape.ir.reasons import Cause, Reason

@@ -10,8 +10,6 @@
 Each follower has its own budget, so that a training does not depend on the one before it. All times are estimates.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field

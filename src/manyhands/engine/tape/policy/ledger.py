@@ -1,7 +1,5 @@
 """Counts and times what a `Follower` has seen, for reports. No decision reads these times."""
 
-from __future__ import annotations
-
 import collections
 import math
 import operator

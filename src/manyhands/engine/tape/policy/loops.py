@@ -1,7 +1,5 @@
 """Finds the body of a Python loop in a log, by the call on the same parameters with which each round begins."""
 
-from __future__ import annotations
-
 import collections
 import itertools
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Learns at which calls of the user's loop steps begin and end."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript, iter_slots

@@ -1,7 +1,5 @@
 """Records and caches the native programs of a `Follower`, and frees them."""
 
-from __future__ import annotations
-
 import collections
 import operator
 from collections.abc import Callable, Collection, Hashable, Iterator

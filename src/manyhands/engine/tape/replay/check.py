@@ -1,7 +1,5 @@
 """Computes what a step's native program is compared with, and finds the results that may differ more than others."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence

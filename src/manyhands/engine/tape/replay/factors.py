@@ -3,8 +3,6 @@
 Those are the program's own kernels, whatever the layer is. On an equal processor they give the same bits.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import itertools

@@ -5,8 +5,6 @@ a region. The exceptions are our own `observe_gradient`, and the reducers of Dis
 A ``grad_dtype`` of its own counts as a hook, since autograd converts each part of such a gradient.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import itertools

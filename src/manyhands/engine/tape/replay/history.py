@@ -6,8 +6,6 @@ Any other, such as a second head's loss, can still be differentiated. Torch comp
 the program. If that would take a derivative, the program computes the result, and its node can repeat the step instead.
 """
 
-from __future__ import annotations
-
 import collections
 import graphlib
 from collections.abc import Collection, Iterable, Mapping

@@ -2,8 +2,6 @@
 aliasing, and the history that `history` has planned.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Plays logged calls again under the recorder, and lowers them to code that holds none of the step's tensors."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Compiles a whole logged step, with its backward pass, into one native program."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 

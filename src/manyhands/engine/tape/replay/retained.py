@@ -5,8 +5,6 @@ program runs as usual, and only the step's parameters and inputs are copied. If 
 torch computes the step again from those copies. The same serves a kept derivative outside the graph of the loss.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """What the owner of a `Follower` needs of its steps, and what the engine may therefore do with them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

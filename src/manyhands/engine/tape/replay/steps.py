@@ -2,8 +2,6 @@
 results.
 """
 
-from __future__ import annotations
-
 import abc
 import functools
 import operator

@@ -4,8 +4,6 @@ Such a graph is differentiated only as far as to the tensors that have *twins* i
 gradients gets a node of the same kind, so a later pass still comes through every tensor that the user can hook.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

@@ -1,7 +1,5 @@
 """Records a `PureFunction`, and declines it if its operators show what its bytecode could not."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Keeps the saved tensors of a recorded step's autograd graph readable when the step is replayed."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Records ATen operators as they run on real tensors. View operators are omitted: each value is a strided `View`."""
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ Such a spectrum is recorded without its higher modes. It keeps one spare column,
 torch's, and later calls copy or share memory alike.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Collection, Iterator

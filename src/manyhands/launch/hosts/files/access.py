@@ -4,8 +4,6 @@ Before the script reads a file of which another host has closed a later version,
 where no other machine will get it is named. This covers Python's file functions, torch, safetensors and SQLite.
 """
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """A rank's part in showing each host's files to all others at a barrier. The agents do the copying."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The supervisor's side of a command's files: from the snapshot, through all attempts, to the results."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Checksums of files, and a folder in which copies wait under their checksums until they are put in place."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

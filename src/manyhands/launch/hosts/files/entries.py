@@ -1,7 +1,5 @@
 """Lists the entries below some folders: all of them at first, and later those that may have changed."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

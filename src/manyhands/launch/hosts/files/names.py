@@ -1,7 +1,5 @@
 """What the name of a file says about how it is copied. A name is the file's path on a host."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

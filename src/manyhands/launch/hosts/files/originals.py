@@ -1,7 +1,5 @@
 """Lets restarted ranks in the user's own folder run the code that the command began with, though it was edited."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 A host decides nothing about where: a name or link that leads out of the folder is ignored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """The user's files as they are when a command begins, and how they get to a host."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

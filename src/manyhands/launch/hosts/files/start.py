@@ -3,8 +3,6 @@
 A host decides nothing about which files it gets. One that is not in the snapshot stays if it equals the file here.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import shlex

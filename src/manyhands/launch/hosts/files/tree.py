@@ -1,7 +1,5 @@
 """The versions of a command's files on one disk: notice what has been written, and put other versions in place."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import glob

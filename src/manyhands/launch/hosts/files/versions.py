@@ -3,8 +3,6 @@
 Descent is tracked with version vectors (Parker et al. 1983, Detection of mutual inconsistency in distributed systems).
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections import defaultdict

@@ -4,8 +4,6 @@ A listener sends a random token and reads nothing. The token shows that an addre
 Docker's bridge, for one, is the same on every machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

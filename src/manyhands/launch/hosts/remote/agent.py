@@ -7,8 +7,6 @@ It never imports torch, which would stall its heartbeats. Requests about ranks g
 is forked before the first thread. Each of the two kills all remaining processes when the other has ended.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.metadata
 import json

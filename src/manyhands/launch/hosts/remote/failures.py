@@ -1,7 +1,5 @@
 """Report a rank's error to the supervisor, which prints the cause of a failure once for all ranks."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,8 +5,6 @@ have ended, it stores its unconfirmed messages and exits, and the new login cont
 temporary folder that only the user can open.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

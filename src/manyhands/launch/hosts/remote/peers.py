@@ -4,8 +4,6 @@ A host's files change at a barrier, before a restart, or when one of its ranks i
 host keeps a second copy of what the one before it has written, out of the script's sight.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hmac

@@ -5,8 +5,6 @@ On macOS it is safe only without torch (`system.CAN_FORK`), so there each rank i
 runs a script replaces itself by a new Python.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import faulthandler

@@ -1,7 +1,5 @@
 """An agent's side of a command's files. Relative names begin in the working folder, which is the current one."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Helpers for inspecting a model, the state that its forward changes, and its inputs and outputs."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Base classes for PipeDream and AMPNet, in which the parts of a model update their own parameters within a step."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar, Protocol
 

@@ -1,7 +1,5 @@
 """A mock communicator with which one process tries out a partitioned model, before any worker starts."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator, Sequence

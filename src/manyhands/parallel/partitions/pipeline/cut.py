@@ -4,8 +4,6 @@ The stages of an `nn.Sequential` pass on plain tensors (`splitting.sequential`).
 the model's own forward (`splitting.replay`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -5,8 +5,6 @@ some batches would lose that loss unnoticed, since the last stage finds the list
 looks into the attributes, arguments and globals of the user's modules.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 import logging

@@ -11,8 +11,6 @@ Examples:
     pipedream(cut="block2")         only with strategy=pipedream, which brings its own order
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ Payload per rank and step: activations forward and gradients backward at each st
 *Guarantee*: loss and gradients are those of one worker with the same micro-batches, up to summation order.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import time

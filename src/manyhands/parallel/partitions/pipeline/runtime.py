@@ -10,8 +10,6 @@ and buffers are as in the first pass, so results are the same bit for bit. A for
 not repeated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

@@ -12,8 +12,6 @@ If several forks use one weight (tied within the stage), this cannot separate it
 everything at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

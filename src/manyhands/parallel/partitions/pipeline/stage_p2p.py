@@ -18,8 +18,6 @@ Payload per micro-batch and boundary: the outputs' bytes forward, and those of t
 backward.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ each other which. Payload per borrower and step: those rows, or the whole parame
 With one owner instead of a copy on each stage, norms, optimizers and checkpoints never see the parameter twice.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ because the first may not show a difference: a running mean that is 0 can be mul
 and use of random numbers. The model itself is left as it was.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Shards gradients, or also parameters, along the data axis; see the package docstring."""
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Iterator, Sequence

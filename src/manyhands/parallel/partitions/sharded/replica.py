@@ -10,8 +10,6 @@ that it has saved in forward; a `_SavedParameterView` is saved in its place. Aut
 reverse order of its creation, so all later units are finished by then.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections import defaultdict

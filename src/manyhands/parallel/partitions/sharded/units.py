@@ -16,8 +16,6 @@ Frozen parameters, such as the base of LoRA, join a unit only if they are used b
 Others stay whole, since the forward pass may write to them, and a write to a gathered copy would be lost.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import threading

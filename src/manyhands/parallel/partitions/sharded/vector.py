@@ -8,8 +8,6 @@ A parameter is in one of three states:
     sharded    between steps: it is this rank's shard, with that shard's gradient
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

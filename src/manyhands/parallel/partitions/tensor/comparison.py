@@ -5,8 +5,6 @@ gradients, which shows what a backward hook or an ``autograd.Function`` does to 
 rounding switches would look like such a difference.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Partitions individual layers along the tensor axis, and replicates the others."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -9,8 +9,6 @@ A region is rejected as soon as an operator is unknown, joins all of its units, 
 Labels are arrays with a dim of 1 wherever they do not vary, so the cost does not depend on batch or sequence length.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ next all-reduce makes the ranks agree on the wrong result. So every forward pass
 module that contains their layers. Modules without any code of the user's are not followed.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence

@@ -15,8 +15,6 @@ Payload per rank and pass: 2(P−1)/P · n for a sum of n elements, (P−1)/P ·
 Guarantee: equal to the whole layer, up to the order of summation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

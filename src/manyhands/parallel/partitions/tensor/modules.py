@@ -4,8 +4,6 @@ Modules are replaced in place and keep their names and their parameters' names, 
 user's keys. A `Block` describes this rank's shard of each tensor.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

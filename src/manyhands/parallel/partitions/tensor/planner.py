@@ -5,8 +5,6 @@ model (`trace`), finds rules in its data flow (`search`) and verifies them (`ver
 Where parameters have values, the results of all ranks together can also be compared with the whole model's.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

@@ -4,8 +4,6 @@ If ranks drew for shards from the stream that they share, they would drop the sa
 shards of different sizes their streams would drift apart.
 """
 
-from __future__ import annotations
-
 import threading
 import zlib
 from collections.abc import Iterable, Sequence

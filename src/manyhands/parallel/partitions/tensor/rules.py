@@ -20,8 +20,6 @@ An explicit rule is rejected if it changes the output, or if it names a layer wi
 gathered column.
 """
 
-from __future__ import annotations
-
 import fnmatch
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

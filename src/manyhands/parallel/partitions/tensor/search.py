@@ -13,8 +13,6 @@ key-value heads than ranks, mixes its features (softmax, ALiBi), or returns or s
 layers with hooks, and experts stacked in one parameter.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Inspects sequential models for the schemes that partition a whole network."""
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat.modules import own_children

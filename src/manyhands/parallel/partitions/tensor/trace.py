@@ -7,8 +7,6 @@ Whatever does not depend on a parameter, such as a mask, is still computed.
 Gradients are enabled, as in training. Backward does not run, but the hooks of tensors are recorded at the end.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import functools

@@ -6,8 +6,6 @@ number of heads, or that it takes from the block's input. The remedies are to sc
 and to scale the sizes given to ``view`` and ``reshape``. The smallest set of remedies that passes is chosen.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Updates a slice by a clone of the user's optimizer, which gets one tensor for each parameter in the slice."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 from collections import defaultdict

@@ -13,8 +13,6 @@ A parameter whose gradient no worker has computed in a step is skipped, as torch
 server, and where workers do not step together, a parameter that was reached once is updated with a zero gradient.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ When the bounds change, optimizer state moves with its elements into the new upd
 until an update asks for its elements.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

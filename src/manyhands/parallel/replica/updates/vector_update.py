@@ -4,8 +4,6 @@ A *run* is a range of adjacent parameters with the same number of updates, usual
 keeps for each parameter, such as its count of steps, is kept once a run; `state` gives it per parameter, as torch does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Hands a replica's buckets of gradients to `communication.gradients` while its backward pass runs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 

@@ -15,8 +15,6 @@ If a buffer's shape differs between workers, it is a mask or a table that each m
 and ``average`` all get the longest. Counted separately as ``consensus``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, Literal

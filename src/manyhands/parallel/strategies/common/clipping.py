@@ -10,8 +10,6 @@ gradients, the result equals ``torch.nn.utils.clip_grad_norm_`` bit for bit.
 A norm that is not finite stops every worker before anything is applied.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Sequence

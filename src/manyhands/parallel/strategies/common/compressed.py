@@ -20,8 +20,6 @@ On gloo, a compressor that `is_separable` gets each bucket during the backward p
 since thresholds and top-k have to see the whole gradient.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, cast

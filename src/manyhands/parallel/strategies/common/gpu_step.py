@@ -7,8 +7,6 @@ many buckets there are: two numbers, counted as ``control``. Several workers wai
 its deadline; one worker waits for nothing.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -8,8 +8,6 @@ finite stops updating. At the next synchronization it enters with infinite weigh
 (`NonFiniteLoss` names the step in which it happened).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

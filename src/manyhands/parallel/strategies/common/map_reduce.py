@@ -18,8 +18,6 @@ Guarantee: the result is equal bit for bit, whatever the order of the results an
 summation order, however the data are divided.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any

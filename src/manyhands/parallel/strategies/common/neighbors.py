@@ -22,8 +22,6 @@ decision. (If a worker dies during the exchanges that spread a stop, in a graph 
 only some of the others. These then wait for each other until the deadline.)
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from abc import abstractmethod

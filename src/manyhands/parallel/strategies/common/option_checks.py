@@ -1,7 +1,5 @@
 """Validation of the options of strategies and aggregation rules; the plan adds context to the `ValueError` raised."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from manyhands._internal.number_checks import is_int_at_least

@@ -3,8 +3,6 @@
 The caller holds the lock. Transfers through windows are counted as ``service``; shared memory needs none.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

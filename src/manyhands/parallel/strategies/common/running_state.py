@@ -15,8 +15,6 @@ Payload per rank and step: two numbers, plus one for each such buffer, counted a
 cost.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -2,8 +2,6 @@
 exchanged (Ma 2018, U2 and U2b).
 """
 
-from __future__ import annotations
-
 from typing import ClassVar, Literal
 
 from torch import Tensor

@@ -5,8 +5,6 @@ A worker whose loss is not finite enters the exchange with infinite weight. That
 same step, before any of them has updated anything.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

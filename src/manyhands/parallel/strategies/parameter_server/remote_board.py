@@ -3,8 +3,6 @@
 It does over messages what the transport `shared` does in memory: a worker that has to wait gets a second answer later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import torch

@@ -8,8 +8,6 @@ Payload is counted as ``push`` and ``pull``, as in `SharedMemoryStore`; the mess
 as ``service``. If a server dies, waiting workers raise a `PeerLost` with its rank.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any

@@ -19,8 +19,6 @@ that it announces. An answer begins with three numbers: version, lateness, stopp
 those to USE, KEEP and WAIT. In the answer to BRING the second number is the lateness, or minus the round's outcome.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from enum import IntEnum

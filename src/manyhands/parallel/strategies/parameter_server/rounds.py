@@ -11,8 +11,6 @@ and, by Krum's rule, which of them counts, is the same for all shards. So they l
 lock (`shared_store`), a window (`window_store`), or a server rank's own memory (`server`).
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from enum import IntEnum

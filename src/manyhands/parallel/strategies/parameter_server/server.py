@@ -6,8 +6,6 @@ one is lost without whom the others cannot go on (`Communicator.continues_withou
 incomplete request of the lost worker is dropped.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator, Mapping, Sequence

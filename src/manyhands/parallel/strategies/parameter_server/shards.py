@@ -4,8 +4,6 @@ Every flat buffer is divided into equal slices, so that all servers have equal w
 rows.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Sequence

@@ -11,8 +11,6 @@ other, and none is lost. Payload is counted as ``push`` and ``pull``.
 A server process would cost a core, and two context switches a request.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -12,8 +12,6 @@ The shards lie in memory that all workers share (`shared_store`), in the workers
 one-sidedly (`window_store`), or on ranks of their own (`server`, seen through `remote_store`).
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 from abc import ABC, abstractmethod

@@ -5,8 +5,6 @@ shards, so with as many shards as workers two of them rarely wait for the same l
 a process that could train, so by default there is only one.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -16,8 +16,6 @@ transfers of rounds see `WindowRound`. Words of locks and boards are not counted
 has a working copy of everything.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Any, NamedTuple

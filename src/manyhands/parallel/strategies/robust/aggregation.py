@@ -7,8 +7,6 @@ each worker (`RobustWorker`, a server). Every vector has the same weight: the nu
 its sender, who may be faulty.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -13,8 +13,6 @@ Tolerates f of n ≥ 2f + 3. Cost: n²/2 distances of whole vectors on every wor
 Payload per rank and step: (P−1) · n elements.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

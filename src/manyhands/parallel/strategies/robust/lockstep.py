@@ -22,8 +22,6 @@ Payload per rank and step: (P−1) · n elements. Two exchanges are not robust: 
 the plan's policy, and that about unused parameters.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 

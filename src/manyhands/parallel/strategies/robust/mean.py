@@ -8,8 +8,6 @@ rules. For the mean `synchronous` does not gather rows, but reduces, and weights
 Tolerates no arbitrary vector. Traffic where vectors are gathered: (P−1) · n elements; reduced: 2(P−1)/P · n.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar

@@ -8,8 +8,6 @@ the largest honest value as long as more than half of the vectors are honest.
 Tolerates ⌊(n−1)/2⌋ of n arbitrary vectors; needs no f. Payload per rank and step: (P−1) · n elements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar

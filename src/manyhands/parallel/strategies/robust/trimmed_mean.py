@@ -8,8 +8,6 @@ to know f. f = 0 is the mean of all, with equal weights.
 Tolerates f of n ≥ 2f + 1. Payload per rank and step: (P−1) · n elements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar

@@ -4,8 +4,6 @@ Each is a TOML file in this folder, which you can copy and change, and here a fu
 value that is not from a datasheet is marked as derived or assumed.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from pathlib import Path

@@ -13,8 +13,6 @@ Use this only where nothing can be measured: a specification does not say what f
 reaches. One number for device and program (``efficiency``), fitted or given, is the only correction.
 """
 
-from __future__ import annotations
-
 import math
 
 import torch

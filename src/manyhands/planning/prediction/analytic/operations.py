@@ -17,8 +17,6 @@ its batch with hooks on its layers, and `StepTrace.untraced` says at which opera
 layers known by name are counted, with backward as twice their forward.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager

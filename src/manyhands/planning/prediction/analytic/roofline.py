@@ -6,8 +6,6 @@ S. Williams, A. Waterman, D. Patterson 2009, "Roofline: An Insightful Visual Per
 Architectures", CACM 52(4), 65-76. It is a lower bound.
 """
 
-from __future__ import annotations
-
 from manyhands._internal.registry import Reference
 
 

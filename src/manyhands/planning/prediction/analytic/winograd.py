@@ -8,8 +8,6 @@ kernels. Fused with its transforms, it moves as much as a direct convolution. As
 the transformed input and output, (m+r−1)²/m² as large, and the transformed weights.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

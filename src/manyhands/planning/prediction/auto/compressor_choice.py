@@ -21,8 +21,6 @@ Approximations: everything is exchanged after backward, although gloo's buckets 
 exchange look a little slower than it is; and nobody waits for others at a server.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import itertools

@@ -5,8 +5,6 @@ timed and the model is not called, so the same command always learns the same bi
 chosen. Plans (`plan.engines`) and the sizes of model and run (`api.plans.model_size`) may have settled on eager.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -8,8 +8,6 @@ Unlike an entry of a `Cache`, a calibration is a cluster file that takes minutes
 a file that cannot be read or written is reported.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

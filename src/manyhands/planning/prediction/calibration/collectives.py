@@ -4,8 +4,6 @@ Every rank gathers the timestamps of all ranks, so all make the same decisions (
 when to stop) without further messages.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

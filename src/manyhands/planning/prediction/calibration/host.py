@@ -14,8 +14,6 @@ messages,
 This is an approximation, which is why curves are used where possible: transports change their algorithms with the size.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

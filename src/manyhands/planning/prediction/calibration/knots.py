@@ -10,8 +10,6 @@ change, and further knots go there.
 These are pure functions: every rank computes the same next size without communication.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import math

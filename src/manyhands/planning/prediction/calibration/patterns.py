@@ -10,8 +10,6 @@ read everything.
 A pattern lists its series, each timed by two timestamps per rank, and how these are converted to a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from time import perf_counter as clock

@@ -7,8 +7,6 @@ It measures memory bandwidth, matrix products, torch's operators inside training
 64 MB on 2, 4 and 8 workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

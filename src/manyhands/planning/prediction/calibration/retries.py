@@ -5,8 +5,6 @@ precise enough. A stable attempt is used as it is. If there is none, an attempt 
 then the least noisy one; its spread is widened by how much the attempts differ.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

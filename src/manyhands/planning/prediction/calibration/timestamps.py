@@ -6,8 +6,6 @@ A rank's own time in a collective would include waiting for its peers, which is 
 ``time.perf_counter``, which on Linux is one clock for all processes of a host.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

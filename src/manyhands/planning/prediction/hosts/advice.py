@@ -7,8 +7,6 @@ search, a plan that learns differently from one process competes only if it is k
 the user has chosen it; the sentence then says so.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence

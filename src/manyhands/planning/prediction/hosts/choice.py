@@ -4,8 +4,6 @@ A host is left out while that shortens the step, down to two. The candidates are
 one with the slowest links, so the result need not be the best of all subsets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import statistics

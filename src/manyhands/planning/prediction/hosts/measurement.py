@@ -4,8 +4,6 @@ All ranks run the step at the same time, with mocked communication (`prediction.
 is the first host's mean step over its own. Times are divided by that, so that one profile describes all hosts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

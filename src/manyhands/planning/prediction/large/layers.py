@@ -4,8 +4,6 @@ A layer lasts from the first call of its module to that of the next layer, so th
 model is partitioned by the code that partitions it for training, and runs on fake tensors with the CPU's kernels.
 """
 
-from __future__ import annotations
-
 import bisect
 import contextlib
 import dataclasses

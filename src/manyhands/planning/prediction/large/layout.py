@@ -4,8 +4,6 @@ Approximations: a stage begins at a whole layer, and receives that layer's argum
 across stages are not sent. Shards of ``shard=2`` and ``3`` are an equal part of every parameter.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

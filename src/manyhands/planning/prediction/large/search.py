@@ -6,8 +6,6 @@ and without recomputation. Micro-batches have one sample, which needs the least 
 pass is tried too.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Iterator, Sequence

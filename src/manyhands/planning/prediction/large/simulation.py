@@ -5,8 +5,6 @@ Whole replicas run their strategy's code, as any model's do. A partitioned model
     step = max_p factor_p · compute + communication + update
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import time

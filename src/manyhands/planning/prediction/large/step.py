@@ -5,8 +5,6 @@ collectives of a partition, and the strategy's exchange follows the backward pas
 all-reduce of as many bytes as the strategy declares.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

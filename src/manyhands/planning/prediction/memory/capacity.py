@@ -1,7 +1,5 @@
 """Checks whether a plan fits into a cluster's memory, reports the shortfall, and suggests changes that would fit."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ Their own code runs on real values, with as many workers as there will be (threa
 is enough. Approximation: memory allocated by NumPy, in which compressors compute, and by the transport is not recorded.
 """
 
-from __future__ import annotations
-
 import functools
 from dataclasses import dataclass
 from typing import Any

@@ -28,8 +28,6 @@ Other engines are assumed to need what ``eager`` does: the memory of the compile
 is what ``graph`` keeps allocated.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from dataclasses import dataclass, replace

@@ -22,8 +22,6 @@ perceptron is then 30 to 40 MB smaller, but steps of a small one take 5 % more p
 server share the setting. Returning MKL's buffers after each product (``MKL_DISABLE_FAST_MM``) changes nothing.
 """
 
-from __future__ import annotations
-
 import bisect
 from collections import Counter
 

@@ -12,8 +12,6 @@ Approximation: a trace does not show what an operator allocates internally; the 
 for the largest cases.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import weakref

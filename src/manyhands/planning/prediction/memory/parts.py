@@ -1,7 +1,5 @@
 """The result types of a memory prediction: each worker's peak memory by category, and the maxima over workers."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from manyhands._internal.records import JsonRecord

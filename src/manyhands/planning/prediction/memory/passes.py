@@ -1,7 +1,5 @@
 """Traces the memory of one pass of an unpartitioned model as training makes it, on the samples that need the most."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

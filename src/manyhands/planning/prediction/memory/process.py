@@ -8,8 +8,6 @@ measured in the same way, since only the set's own code determines what it decod
 Results are kept in the user's cache, by versions and by the large libraries that the worker has imported.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import importlib

@@ -4,8 +4,6 @@ A block is named ``(kind, …)``. The kinds are the parts that a `PlanMemory` re
 ``buffers``, ``temporaries``. A block of no bytes is ignored.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Sequence

@@ -8,8 +8,6 @@ The machine's speed changes during the measurement, so all networks are run in s
 steps of a reference workload show the current speed (`host_slowdown`), and all times are scaled to the median speed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import statistics

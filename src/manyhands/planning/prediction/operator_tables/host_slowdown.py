@@ -6,8 +6,6 @@ geometric mean of current time / baseline. The baselines are the table's rows of
 workloads, measured in the same rounds as the operators.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import statistics

@@ -5,8 +5,6 @@ result, and the operations per element of the result (a product's inner dim, a c
 layout, dtype, phase or options increases the distance.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

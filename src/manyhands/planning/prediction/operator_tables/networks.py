@@ -7,8 +7,6 @@ slot of a few tenths of a second holds several. The order is chosen so that a ru
 Not covered, so estimated by rooflines: attention with a mask, 3D convolutions, sparse tables and lower precision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain, zip_longest

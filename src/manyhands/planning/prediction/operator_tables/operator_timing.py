@@ -7,8 +7,6 @@ in a loop do not (11 % less for recurrent layers, 6 % more for convolutions), si
 state.
 """
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import time

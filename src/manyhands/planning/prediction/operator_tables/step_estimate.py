@@ -1,7 +1,5 @@
 """Predicts the time of a traced training step from a table of measured operator times."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import Counter

@@ -4,8 +4,6 @@ A profile is independent of the cluster: it lists the exchanges, and each predic
 a task with live objects is kept only as long as this process lives.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

@@ -7,8 +7,6 @@ order in which a step uses them (`calibration.patterns`). The plan's own step is
 Cost: `MEASUREMENT_S` per pattern, in workers that already run; a few rounds for tensors that take longer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

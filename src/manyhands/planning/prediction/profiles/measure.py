@@ -4,8 +4,6 @@ A job is a module-level function, ``job(member, *arguments)``. The launcher call
 decisions that all ranks must share (how many rounds, when to stop) are based on `gather_values` or `max_over_ranks`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

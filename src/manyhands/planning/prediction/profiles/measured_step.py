@@ -15,8 +15,6 @@ Cost: starting the workers, `MEASUREMENT_S`, and a tenth of a second for each ki
 a day, see `prediction.profiles.cache`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import time

@@ -7,8 +7,6 @@ last action (for PipeDream, its update) is the action `END_ACTION`. From these t
 `partitions.pipeline.scheduling.schedule.compute_makespan` computes the time of a step, with its waiting.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections import defaultdict

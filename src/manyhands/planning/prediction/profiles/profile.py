@@ -4,8 +4,6 @@ A profile holds no cost of communication, so one profile serves every cluster an
 `prediction.step_time.step_cost` turns a profile and a cluster into the time of a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal

@@ -11,8 +11,6 @@ values (Adam takes three times as long for zeros). The replica's parameters are 
 Cost: `MEASUREMENT_S` for each kind of visit and the memory of a store, in workers that already run.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any, cast

@@ -5,8 +5,6 @@ operators    the sum of its operators' times, from this machine's tables
 roofline     the device's specification
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import statistics

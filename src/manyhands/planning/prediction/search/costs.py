@@ -9,8 +9,6 @@ included. If a plan needs a different step (a partitioned model, or a compressor
 itself is measured, for at most `MAX_PROFILED_PLANS` plans.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

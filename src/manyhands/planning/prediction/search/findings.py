@@ -3,8 +3,6 @@
 Each plan is waiting, rejected, or has a cost. The cost is modeled until the plan has run, and measured from then on.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping

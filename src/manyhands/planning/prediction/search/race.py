@@ -9,8 +9,6 @@ noise, n the runs of a plan. A plan stays in the race while the bars allow that 
 is successive elimination (Even-Dar, Mannor & Mansour 2006, JMLR 7).
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -9,8 +9,6 @@
 An error never ends a search: whatever training or measuring a plan would raise becomes the reason for rejecting it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -7,8 +7,6 @@ defaults: partitioning meshes, compressors and micro-batches are then tried with
 them at a time. Options that are given are combined with everything; combinations that cannot work are rejected later.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ intervals, and the samples are interpolated between the last evaluation that mis
 reaches it. Approximation: another seed may need more samples or fewer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

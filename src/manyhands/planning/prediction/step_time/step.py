@@ -15,8 +15,6 @@ Communication time does, too (`simulation.costs.exchange`):
 - α + βn of the cluster's links, or of those that were measured between its hosts
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import statistics

@@ -11,8 +11,6 @@ time in which a rank is idle there is the bubble.
 On a cluster with named hosts, each worker computes at its host's speed, and buckets leave during the backward pass.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import sys

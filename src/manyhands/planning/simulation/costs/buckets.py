@@ -4,8 +4,6 @@ The backward pass is taken to reach the parameters in reverse order, and to spen
 layers. Which gradients travel as rows or factors follows the rules of `communication.gradients`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import weakref
 from collections import defaultdict

@@ -16,8 +16,6 @@ Approximation of the table: time is proportional to the number of values. It ign
 cache or may be tiny.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import statistics

@@ -9,8 +9,6 @@ proportional to the share; this is an approximation, since measured steps are pi
 updating a slice is proportional to its length.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -28,8 +28,6 @@ On a machine that `manyhands calibrate` has measured, operations within a node a
 Operations between the named hosts of a cluster are estimated by `host_links`.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Hashable, Iterable, Sequence

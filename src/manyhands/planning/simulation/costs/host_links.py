@@ -17,8 +17,6 @@ those bytes take only the time to copy them.
 Approximations: MPI and NCCL have other algorithms; different pairs of hosts share nothing but their ports.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import Counter

@@ -9,8 +9,6 @@ the same condition, if there are any. An all-gather of one shared copy has its o
 Afterwards every rank reads what others wrote, which takes longer than reading its own data (`reread`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -13,8 +13,6 @@ J. T. Daly (2006), A higher order estimate of the optimum checkpoint interval fo
 Computer Systems 22(3). `published.checkpoint_interval` has a closed form for the mean time with a given interval.
 """
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 import math

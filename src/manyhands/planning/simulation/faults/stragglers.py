@@ -9,8 +9,6 @@ The first three have mean 1, so that the mean cost of a step does not change. Se
 has its own random stream, seeded by (seed, place in the list, rank), so the order of drawing does not matter.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

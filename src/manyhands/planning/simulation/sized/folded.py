@@ -13,8 +13,6 @@ update is longer than rank 0's, whose length is used for all. Anything but a col
 a board, a pull) raises `AsymmetricRanksError`; the ranks must then run one by one.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 

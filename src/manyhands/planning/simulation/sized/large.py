@@ -10,8 +10,6 @@ others are taken to go at the same pace. That is too slow for workers that never
 out over a longer run, and it misses delays that are rarer than that. A strategy's warm-up is extended separately.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 

@@ -6,8 +6,6 @@ The rest is that of the second step without stragglers; the first may set things
 in a step, then waits for all, and does the same in every step.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -13,8 +13,6 @@ A strategy's options ``servers``, ``backups``, ``degree`` and ``staleness`` are 
 built-in ones. ``python -m validation.scale`` measures the error; it is largest with many servers at several sites.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections import Counter, deque

@@ -10,8 +10,6 @@ Guarantee: on regular graphs the same clocks as if every rank ran by itself, up 
 graphs are drawn anew, and on the complete graph each worker's messages are spread evenly over its sending.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Iterator, Sequence

@@ -9,8 +9,6 @@ The first of these that is possible is used, with the same strategy object:
 If a batch is larger than the data set, the set is assumed to have as many samples.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections import Counter

@@ -5,8 +5,6 @@ torch's meta device does the same, but an operation there takes 10 to 300 µs, m
 torch would, as far as strategies use them. Reading a value raises `MissingValuesError`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast

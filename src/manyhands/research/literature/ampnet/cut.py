@@ -1,7 +1,5 @@
 """Partitions an AMPNet graph: each node is on one rank of the pipeline axis and updates its own parameters."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@
 ``node.parameter``. Calling it runs it in one process with autograd through everything; a distributed run must equal it.
 """
 
-from __future__ import annotations
-
 import graphlib
 import itertools
 from collections import deque

@@ -6,8 +6,6 @@ The loop is in the graph: a `Phi` joins its entry and its return, a change of st
 whether the list is over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

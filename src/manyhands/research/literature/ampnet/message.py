@@ -4,8 +4,6 @@ A state is a small hashable record: the instance's key, and counters such as a p
 Nodes route, join and store by states alone, so messages of many instances may be in flight at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -10,8 +10,6 @@ model-parallel training for dynamic neural networks, arXiv 1705.09786, section 4
     group              Ungroup, Flatmap, Group: messages of several states
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from abc import ABC, abstractmethod

@@ -6,8 +6,6 @@ same result. A node without a module lies with the node that receives its first 
 far as its modules do, and only what enters and leaves it is sent.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter

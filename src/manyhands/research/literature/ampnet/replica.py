@@ -4,8 +4,6 @@ Every parameter belongs to one node and every node to one rank of the pipeline a
 nothing averaged. A node updates by applying the user's optimizer to its own part of the flat buffers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterator, Mapping

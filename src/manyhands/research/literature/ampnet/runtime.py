@@ -15,8 +15,6 @@ the data; counted as ``cut``. Memory: activations of at most ``max_active_keys``
 those messages that the transport did not take at once (gloo and mpi; on shared memory those that found no room).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections import Counter, deque

@@ -10,8 +10,6 @@ with instances of ten samples, reaches an accuracy of 0.87 after 4,000 samples w
 keys it falls to 0.75 or less there, and reaches 0.86 at a rate of 0.1.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

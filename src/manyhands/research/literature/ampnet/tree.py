@@ -7,8 +7,6 @@ ICML. A state contains its place in the tree, numbered as in a heap: the root is
 So the state alone determines a node's parent, and siblings are joined in a `Group`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ text, which is JSON; no pickle is read. Messages of dynamic networks are mostly 
 as much as the first.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from enum import IntEnum

@@ -8,8 +8,6 @@ bytes are counted. Latency and bandwidth are the link's, with the planner's cost
 and drawn apart from measured ones.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -30,8 +30,6 @@ These settings were tried and are worse (seed 1). Seeds alone make a difference 
   later ones. Sending more by a lower threshold (``least=0.005``) is no better.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -9,8 +9,6 @@ paper's; the terms are derived here for a ring of nodes. The paper measured more
 more than 800 on 8.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ J. W. Young 1974, "A first order approximation to the optimum checkpoint interva
 2006, "A higher order estimate of the optimum checkpoint interval for restart dumps", FGCS 22(3), 303-312.
 """
 
-from __future__ import annotations
-
 import math
 
 from manyhands._internal.registry import Reference

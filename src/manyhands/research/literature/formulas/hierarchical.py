@@ -7,8 +7,6 @@ in M. Cho, U. Finkler, D. Kung, H. Hunter 2019, "BlueConnect: Decomposing All-Re
 Network Hierarchy", SysML.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from manyhands._internal.registry import Reference

@@ -10,8 +10,6 @@ Recomputation in Large Transformer Models", arXiv:2205.05198, equations 1 to 6. 
 one.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

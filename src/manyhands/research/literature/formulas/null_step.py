@@ -12,8 +12,6 @@ white paper of 2015). The measurements are the paper's: 16 servers, scalar 1.8 m
 `backup_gain` is the normalized speed-up of section 6.3: t(0)/t(b)·n/(n + b).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from manyhands._internal.registry import Reference

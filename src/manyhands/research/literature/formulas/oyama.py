@@ -14,8 +14,6 @@ contains ⌊T/T_g⌋ gradients of a worker, or one more. The paper reports error
 `server_staleness` is the same for a parameter server, where each gradient is an update.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ overlap, and one c for all layers, fitted to a platform. The paper's choice of a
 activations.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ M. Li et al. 2014, "Scaling Distributed Machine Learning with the Parameter Serv
 bound for its design, derived here: each worker's port carries n, each server's port W times its share n/S.
 """
 
-from __future__ import annotations
-
 from manyhands._internal.registry import Reference
 
 

@@ -9,8 +9,6 @@ Narayanan et al. 2021, "Efficient Large-Scale Language Model Training on GPU Clu
 longest path.
 """
 
-from __future__ import annotations
-
 from manyhands._internal.registry import Reference
 
 

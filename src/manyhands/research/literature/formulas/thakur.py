@@ -10,8 +10,6 @@ doubling first fold the ranks beyond the last power into others, as in the paper
 and checked against a rank-by-rank simulation.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ USENIX ATC, section 3.1. This is the timeline of one worker and one link, exact 
 nothing overlaps and all times are added.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from manyhands._internal.registry import Reference

@@ -13,8 +13,6 @@ paper's body was not available; the formulas are derived here from those definit
 limits (their error is unknown).
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterator, Sequence

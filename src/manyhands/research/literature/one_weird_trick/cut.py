@@ -1,7 +1,5 @@
 """The partition for ``tensor=one_weird_trick``: data-parallel convolutions and model-parallel dense layers."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Splits a model into convolutions, which are replicated, and dense layers, whose neurons are sharded."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Schedules which samples (rows) enter the sharded dense layers in each pass, exchanges them, and counts the bytes."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A worker's part of a network that is split into convolutions and dense layers."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -14,8 +14,6 @@ ten classes: MNIST), and that an *iteration* is an epoch (a step of 50 images ta
 Start with `design`, which defines the runs; `conclusions` tests the four claims against them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 #: Seconds per iteration on the slides, by batch size. Only the shape compares, as the number of nodes is not stated.

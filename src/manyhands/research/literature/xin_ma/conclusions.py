@@ -10,8 +10,6 @@ Accuracy is bit-identical for equal seeds, so that two runs of the study give th
 needs a ratio whose whole interval lies beyond a margin.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Sequence

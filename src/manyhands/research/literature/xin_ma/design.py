@@ -13,8 +13,6 @@ One node is plain SGD under every variant, so that it is measured once. Accuracy
 seeds give equal bits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

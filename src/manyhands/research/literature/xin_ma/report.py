@@ -1,7 +1,5 @@
 """The report of the study that reproduces Xin Ma's 2018 slides: a summary, a verdict per conclusion, and charts."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import get_args

@@ -18,8 +18,6 @@ says that learning is unknown.
 A plan that uses more cores than there are is never advised, and nothing is advised from doubtful times (`plan_stats`).
 """
 
-from __future__ import annotations
-
 import math
 import shlex
 import statistics

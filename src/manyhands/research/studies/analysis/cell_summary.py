@@ -19,8 +19,6 @@ on. A cell that measures its update's noise has that instead of times.
 A plan that uses more cores than there are is oversubscribed: its results are right, but say nothing about speed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import statistics

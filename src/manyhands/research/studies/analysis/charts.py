@@ -5,8 +5,6 @@ computed from the same numbers as the points; a note says how to read the chart.
 are appear in no chart of speed. `manyhands._internal.reports.charts` draws the charts.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import re

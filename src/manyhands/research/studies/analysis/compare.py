@@ -3,8 +3,6 @@
 `manyhands.research.studies.analysis.advice` has the rules; this file writes the sentences, the table and the charts.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Callable, Sequence

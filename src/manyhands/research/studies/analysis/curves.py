@@ -3,8 +3,6 @@
 The cost is samples, or seconds of training without evaluation. `simulation.scaling` interpolates it.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Iterable, Mapping, Sequence

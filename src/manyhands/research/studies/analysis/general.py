@@ -1,7 +1,5 @@
 """The general report of a study: the fastest plan, surprises, scaling laws, and charts of speed and learning."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from manyhands._internal.grouping import group_by, group_pairs, make_key_without

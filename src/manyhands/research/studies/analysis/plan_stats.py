@@ -5,8 +5,6 @@ Each seed is a separate cell of a study. `PlanStats` joins the cells that differ
 in the machine's speed distorts the ratio.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

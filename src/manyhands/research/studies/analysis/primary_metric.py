@@ -4,8 +4,6 @@ A task with a ``target_accuracy`` is judged by accuracy. Rows store whether a me
 report never imports the user's code.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """The sentences of a study's report: fastest plan, learning, bottleneck, reliability and failures."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ The baseline is the study's first plan. Plans differ in their engine, so a speed
 `manyhands.research.studies.analysis.advice` chooses the target.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import statistics
 from collections.abc import Sequence

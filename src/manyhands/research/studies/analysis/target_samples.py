@@ -7,8 +7,6 @@ Only rows with the same model, data, loss, optimizer, schedule, clip and global 
 of its runs missed the target.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Build the tables of a study: one row for each cell, and those of its analysis."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ report.html    sentences, verdicts, charts, table, failures, circumstances; one 
 figures/       each chart as NAME.svg and NAME.csv
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -9,8 +9,6 @@ A run starts only if it is expected to end in time. The first `MIN_RUNS` always 
 whose runs take longer than half of the budget exceeds it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import statistics

@@ -14,8 +14,6 @@ Assumed: communication and predictions take no time, cores do not slow each othe
 disturbance, and none ends early at its target.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import os

@@ -21,8 +21,6 @@ Approximations:
 - A strategy that keeps state from earlier steps keeps that of earlier draws.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

@@ -15,8 +15,6 @@ The loop misses other work that begins and ends within a run.
 Cost: two loops of some 20 ms a run on an idle machine, as those after a quiet run are also those before the next.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

@@ -1,7 +1,5 @@
 """Shows a study's progress: a bar on a terminal, a line for each run elsewhere, nothing without a console."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time

@@ -5,8 +5,6 @@ fresh measurement: a shared machine may have had another speed hours ago. If tha
 study continues.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import statistics

@@ -6,8 +6,6 @@ not stop the others. A run that other work disturbed is repeated once, and marke
 (`manyhands.research.studies.runner.machine_noise`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import logging

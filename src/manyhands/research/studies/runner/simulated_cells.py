@@ -11,8 +11,6 @@ Approximation: workers of a node do not disturb each other, and all steps take e
 apart (``measure = "simulate"``); no fit and no comparison of measured plans uses them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import logging

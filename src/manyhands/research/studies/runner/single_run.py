@@ -1,7 +1,5 @@
 """Executes one training run of a study, and records its outcome as a `Row` even if it fails."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -2,8 +2,6 @@
 never undone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import itertools

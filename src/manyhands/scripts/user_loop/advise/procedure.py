@@ -1,7 +1,5 @@
 """Runs `manyhands advise`: times a script with several worker counts in alternation, and builds the result table."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """The result of `advise`: a row for each number of workers, and a one-sentence recommendation."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import shlex

@@ -1,7 +1,5 @@
 """Runs the script once on some workers, until enough steps are timed."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ miss. Steps in which the native engine logs, records or checks a step or a regio
 few of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import statistics

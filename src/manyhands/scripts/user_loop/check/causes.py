@@ -3,8 +3,6 @@
 Each rule returns a `DifferenceCause` if it finds its evidence. Specific rules come before general ones.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

@@ -7,8 +7,6 @@ process, whose weights are perturbed by a hundred times their rounding. That mea
 ReLU whose input changes its sign, Adam on a gradient that is mathematically zero, a line search.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ BatchNorm       normalizes each sample by itself, which keeps activations at the
 augmentation    a data set's ``__getitem__`` draws from a seed that depends only on the index
 """
 
-from __future__ import annotations
-
 import numbers
 import weakref
 from typing import Any

@@ -11,8 +11,6 @@ No such call advances the shared generators, so torch's samplers, which draw as 
 initializer's seed also depends on the worker's generator, since weights that differ between workers are a fault.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -1,7 +1,5 @@
 """The job of each worker in a run of `manyhands check`. The process is killed afterwards, so patches are not undone."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

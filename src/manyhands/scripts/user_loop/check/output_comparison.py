@@ -7,8 +7,6 @@ Lines are paired by their step, their place in the script and their words. These
 - the training loss and whatever else describes training batches, of which a worker has only its part
 """
 
-from __future__ import annotations
-
 import difflib
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Records what the user of a script sees: printed, logged and written numbers, and saved tensors."""
 
-from __future__ import annotations
-
 import builtins
 import contextlib
 import functools

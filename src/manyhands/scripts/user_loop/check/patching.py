@@ -1,7 +1,5 @@
 """Wraps functions for the rest of a dry run, and finds the line of the script that called them."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

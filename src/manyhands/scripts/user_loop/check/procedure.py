@@ -10,8 +10,6 @@
 Under ``--hosts`` or torchrun, the workers are on the launcher's ranks, and the one process is on rank 0.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence

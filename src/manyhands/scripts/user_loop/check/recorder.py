@@ -4,8 +4,6 @@ The first of two runs saves its weights after each step, and the second continue
 from equal weights, and rounding errors cannot grow from step to step, as they otherwise would under Adam or ReLU.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

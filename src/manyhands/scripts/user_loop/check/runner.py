@@ -1,7 +1,5 @@
 """Starts the runs of one `manyhands check`, on this machine or on the ranks of a launcher."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from pathlib import Path

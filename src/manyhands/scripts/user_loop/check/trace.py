@@ -1,7 +1,5 @@
 """The records that each worker keeps in `manyhands check`, as plain dicts that can be sent to the launcher."""
 
-from __future__ import annotations
-
 import zlib
 from typing import Literal, TypedDict
 

@@ -5,8 +5,6 @@ draws     the script gets other random numbers; see `DrawAligner`
 batches   the model's results in training are scrambled. Evaluations stay, since each step ends with the given weights
 """
 
-from __future__ import annotations
-
 import datetime
 import functools
 import sys

@@ -5,8 +5,6 @@ they generate with different lengths do not shift the other calls. Each sample s
 outputs for different inputs say nothing about the engine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -3,8 +3,6 @@
 Tensors are only read between steps, so the engine works as it does unobserved. The time of reading is not counted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """``manyhands accelerate --compare``: runs a whole script with and without acceleration, and discards its files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The role of a script's Python under ``--compare``. The script imports torch itself, as in the real command."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -7,8 +7,6 @@ first weights are perturbed as in `check`. Another number of threads would not d
 If the trainings agree, the outputs of their evaluations are judged in the same way.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import functools

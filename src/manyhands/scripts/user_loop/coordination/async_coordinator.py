@@ -8,8 +8,6 @@ From the end of an epoch until the next training forward pass, the model holds t
 evaluates and saves those, and training continues from each worker's local ones.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ worker may skip a backward pass. So every exchange is announced, with the lines 
 workers make uses the worker's own samples, and a warning says so if a gradient depends on it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

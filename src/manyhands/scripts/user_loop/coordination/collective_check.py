@@ -7,8 +7,6 @@ So workers may have different numbers of batches, and worker 0 may evaluate alon
 Payload: `ROW_WIDTH` numbers for each worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import struct

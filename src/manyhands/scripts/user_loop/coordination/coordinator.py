@@ -3,8 +3,6 @@
 `CallArbiter` decides which call goes first if the workers' loops differ.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

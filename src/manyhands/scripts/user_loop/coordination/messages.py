@@ -3,8 +3,6 @@
 A message travels as a row of float64 values. Flags and integers therefore arrive as floats of the same value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum, auto
 from typing import Any, NamedTuple

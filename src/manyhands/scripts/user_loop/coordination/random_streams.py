@@ -5,8 +5,6 @@ all draw worker 0's, so that ``reset_parameters()``, a random mask or the option
 process. A script that seeds its workers differently keeps their numbers apart.
 """
 
-from __future__ import annotations
-
 import zlib
 
 import torch

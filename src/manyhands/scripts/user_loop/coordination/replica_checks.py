@@ -5,8 +5,6 @@ checksum of a few elements of every parameter, so that a change such as ``reset_
 difference they are compared in every update, until they are found equal.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 import zlib

@@ -5,8 +5,6 @@ sliced exchanges cannot be repeated; they wait until the loop clips by the norm 
 weights of the workers' gradients until then.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

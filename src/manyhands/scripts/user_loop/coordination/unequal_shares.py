@@ -9,8 +9,6 @@ A worker's own time runs from its request for a step's first batch to the end of
 loop does between two steps, such as an evaluation on worker 0, does not depend on the shares and is left out.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Gives all workers the same gradients and options for an update when their loops have not done the same."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 

@@ -5,8 +5,6 @@ is complete. On one machine all cores compute until the last, and the buckets ar
 waits before that one, while another might wait in a collective of the same pass.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple

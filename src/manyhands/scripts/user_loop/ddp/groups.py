@@ -1,7 +1,5 @@
 """Our communicators for the process groups of a script that uses torch.distributed by itself."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ A *pass* is a backward pass in which DDP would exchange gradients, so all ranks 
 module's optimizers have had their turn, or else before its next call. It is a step if any rank has updated the module.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

@@ -4,8 +4,6 @@ A thread of each rank publishes how far that has come. A rank is stuck if it wai
 a collective that another has left out. No time limit is involved, so a rank that computes or saves may take any time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

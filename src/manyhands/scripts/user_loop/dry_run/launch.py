@@ -4,8 +4,6 @@ They are killed rather than interrupted, because scripts save their model in ``f
 So nothing that a job changes in its process has to be undone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import glob

@@ -1,7 +1,5 @@
 """Reports where this system cannot keep a dry run from changing existing files, and sets up a worker's process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -6,8 +6,6 @@ scratch folder, so they see each other's writes as they would in training. Saved
 reports come back, over the ranks' own connection.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

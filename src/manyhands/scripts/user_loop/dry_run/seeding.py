@@ -1,7 +1,5 @@
 """Seeds the generators of a dry run that exist before torch is imported."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import random

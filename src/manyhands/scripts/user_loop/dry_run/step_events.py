@@ -3,8 +3,6 @@
 Only the outermost call counts: one optimizer may step another, and a subclass of Tensor enters ``backward`` twice.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from types import FrameType

@@ -1,7 +1,5 @@
 """Detects batches whose rows are not interchangeable samples, so that dividing them changes what the loop learns."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence

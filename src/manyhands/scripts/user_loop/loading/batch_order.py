@@ -4,8 +4,6 @@ A pass draws from a copy of worker 0's generators, taken just before its first d
 process would have. A pass that only some workers begin may reuse the previous copy; see `Passes`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ a DataLoader over a stream            every worker reads the stream, and collate
 anything else that yields batches     every worker reads each batch, and keeps its rows
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

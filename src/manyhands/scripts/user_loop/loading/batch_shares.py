@@ -3,8 +3,6 @@
 If a batch has too few samples, some workers get a *filler*: other workers' samples, which count for nothing.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ Each worker computes it from its own samples, and the loss's graph shows only a 
 batch through the script's torch calls, up to the first backward pass. A module with parameters counts as one call.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -3,8 +3,6 @@
 Every batch is divided among the workers, so the loop has the batches and steps of a single process.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple

@@ -9,8 +9,6 @@ A pass gets its order from worker 0 in one of three ways:
     where workers cannot synchronize           it reuses the last order; without gradients, varied by the step
 """
 
-from __future__ import annotations
-
 import operator
 import time
 import zlib

@@ -1,7 +1,5 @@
 """What prepared loaders ask of the other workers."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from torch import nn

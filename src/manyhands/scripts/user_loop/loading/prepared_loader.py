@@ -3,8 +3,6 @@
 Attributes, methods, indexing and ``isinstance`` reach the loader itself, so they see whole batches.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import inspect

@@ -5,8 +5,6 @@ of a layer, and is followed from there through every operation. The search ends 
 (BatchNorm) is not seen; neither is what the loop computes without gradients.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

@@ -4,8 +4,6 @@ Payload: the terms travel in the roll call of the backward pass. Losses with mor
 one more exchange, and so do losses whose terms differ between workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

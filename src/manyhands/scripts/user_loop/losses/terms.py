@@ -4,8 +4,6 @@ The graph is followed from the loss through linear operations. A factor is only 
 term that it equals, if any. Whether it is a count or a constant is decided with the terms of all workers (`weights`).
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -11,8 +11,6 @@ number of samples differs, between workers or between steps, and a count if it f
 observed, a divisor of a sum that equals a count of the summed values is that count. Other coincidences are doubts.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ With any of torchrun's flags, a failure also ends as under torchrun. Without the
 one message, and the exit status of the script.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

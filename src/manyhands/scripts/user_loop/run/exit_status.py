@@ -1,7 +1,5 @@
 """The exit status of a worker's script, and how an exit handler sets it under another launcher."""
 
-from __future__ import annotations
-
 import argparse
 import atexit
 import contextlib

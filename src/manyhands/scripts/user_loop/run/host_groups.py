@@ -1,7 +1,5 @@
 """Patches the process groups of a script under ``--hosts``: their address, and files at their barriers."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """What encloses a script that calls `mh.join`, in each worker of `manyhands run`."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """`manyhands run` for a script that calls `mh.join`: start its workers, and report the cause of a failure once."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """What the workers of `manyhands run` tell their launcher about a script that calls `mh.join`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

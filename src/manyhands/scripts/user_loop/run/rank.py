@@ -3,8 +3,6 @@
 Unlike in `job`, there is no worker group yet: the script connects the ranks, as it would under torchrun.
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import inspect

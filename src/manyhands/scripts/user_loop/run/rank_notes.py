@@ -3,8 +3,6 @@
 A rank loads this before its script, so it imports the rest only when it has failed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

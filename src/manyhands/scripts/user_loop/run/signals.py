@@ -4,8 +4,6 @@ Every worker leads a process group. So the terminal's signals reach only the lau
 launcher can end the processes that a failed script has started. On Windows the console sends Ctrl-C to all of them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

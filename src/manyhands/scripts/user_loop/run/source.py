@@ -1,7 +1,5 @@
 """What a command reads from a script before it starts that: whether it is valid, and which launcher it needs."""
 
-from __future__ import annotations
-
 import ast
 import codecs
 import contextlib

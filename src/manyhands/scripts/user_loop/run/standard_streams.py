@@ -1,7 +1,5 @@
 """The standard streams of workers under `manyhands run`."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

@@ -1,7 +1,5 @@
 """What `manyhands run` adds to each rank of a script that is written for torchrun, once that has imported torch."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Warns of hooks and rescalings that treat one worker's gradient or samples as the whole batch's."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The loop keeps its own ``zero_grad``, in any form. A gradient that is not the vi
 and a parameter without one counts as unused, as it does for torch's optimizers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import operator
 from collections.abc import Iterator, Sequence

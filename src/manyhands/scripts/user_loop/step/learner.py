@@ -5,8 +5,6 @@ exchange    it gets the loop's gradients and runs until it would update
 finish      the loop's optimizer has updated, and the step runs to its end: it may average parameters
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import cast

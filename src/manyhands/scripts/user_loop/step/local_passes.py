@@ -4,8 +4,6 @@ A saliency map, an adversarial example or the calibration of a temperature call 
 alone. Such a pass runs as in a plain loop. If an update follows all the same, the workers exchange the gradients then.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The coordinator reads the weight of the loss from the graph of the recorded step
 factors. The program writes gradients straight into the flat buffers.
 """
 
-from __future__ import annotations
-
 import logging
 
 import torch

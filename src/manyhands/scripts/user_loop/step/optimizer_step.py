@@ -1,7 +1,5 @@
 """Runs an optimizer's ``step`` and its closure between the exchange of gradients and the end of the step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

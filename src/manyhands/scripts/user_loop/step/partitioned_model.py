@@ -3,8 +3,6 @@
 The loop's ``state_dict`` and ``load_state_dict`` still see whole tensors, and clipping sees the norm of all parts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ runs in a greenlet, and these two methods hand control back to the loop until it
 The user's own optimizer updates and keeps its state. Only where workers each update a slice does the wrapped replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Any

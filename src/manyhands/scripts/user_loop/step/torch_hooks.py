@@ -5,8 +5,6 @@ on the caller's thread when the model is on a GPU. The function that `clip_grad_
 that it is the global norm however the user has imported it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence

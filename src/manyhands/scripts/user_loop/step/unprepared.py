@@ -5,8 +5,6 @@ of prepared models are exchanged even if no optimizer is prepared, as Distribute
 around the optimizer's step, and need it prepared.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

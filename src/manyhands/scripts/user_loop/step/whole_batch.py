@@ -3,8 +3,6 @@
 All workers have the weight 1 there: once it is used, a backward pass carries its worker's whole weight itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

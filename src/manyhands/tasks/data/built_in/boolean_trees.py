@@ -7,8 +7,6 @@ uniformly; so are operators and leaves. Positions (``place``) in the tree are nu
 children of i are 2i and 2i + 1.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

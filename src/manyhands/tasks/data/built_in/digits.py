@@ -5,8 +5,6 @@ E. Alpaydin and C. Kaynak (1998), Optical Recognition of Handwritten Digits, UCI
 them: each pixel is the number of black ones among 4×4 of the original bitmap, 0 … 16.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -6,8 +6,6 @@ looked up in the folders of `iter_data_folders`, under ``fashion_mnist`` or a si
 the labels, which distinguish them from MNIST. There are no checksums, except those in gzipped files.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

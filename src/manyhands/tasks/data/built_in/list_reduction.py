@@ -9,8 +9,6 @@ operators, modulo 10. The operators and the generator are our own:
 The operator is drawn uniformly, then the number of digits from 1 to ``longest`` − 1, then the digits.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 

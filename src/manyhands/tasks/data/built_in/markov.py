@@ -7,8 +7,6 @@ and none is expected to do better. A model that sees only one character has a mu
 the first target of a window, which has only one character before it; longer windows make that matter less.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 
 import numpy as np

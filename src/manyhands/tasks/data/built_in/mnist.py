@@ -5,8 +5,6 @@ folders of `iter_search_folders` (under ``mnist``), else downloaded into the cac
 whatever names, their content must have the checksums below.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from functools import partial

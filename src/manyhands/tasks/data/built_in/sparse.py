@@ -7,8 +7,6 @@ many coordinates, so a batch is plain tensors. ``inputs`` is the shape that a de
 The same arguments give the same numbers, drawn by NumPy's PCG64 from ``seed``, independently of torch's generators.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

@@ -7,8 +7,6 @@ shape how many samples that takes. The best possible rule (the nearest center) i
 84 % at 1.5 and 67 % at 2, with ten classes of 8×8 (measured on 20,000).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import prod
 

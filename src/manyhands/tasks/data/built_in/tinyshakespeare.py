@@ -5,8 +5,6 @@ Public domain; collected by A. Karpathy. It is not part of the package: ``input.
 the checksum below.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from functools import partial

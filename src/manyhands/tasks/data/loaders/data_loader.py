@@ -1,7 +1,5 @@
 """Use an existing `torch.utils.data.DataLoader` as a data set, keeping its order, batches and fetching options."""
 
-from __future__ import annotations
-
 import copy
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ which opens its own file if the data set opens it at its first item or when it i
 copies share it, and then one thread at a time fetches items (`get_read_lock`). The samples themselves are never copied.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import threading

@@ -1,7 +1,5 @@
 """Run a `DataLoader`'s processes inside a worker, and fetch the next batches in them while it computes."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import io

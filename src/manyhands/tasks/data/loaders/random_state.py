@@ -7,8 +7,6 @@ Workers that are threads share Python's and NumPy's generators. For those (``own
 seeded, captured and restored.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import threading

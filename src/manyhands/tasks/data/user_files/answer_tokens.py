@@ -3,8 +3,6 @@
 An answer is learned after the very tokens that its prompt has alone, since those are what a model gets when it is used.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 from collections.abc import Sequence

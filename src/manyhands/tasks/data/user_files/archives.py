@@ -4,8 +4,6 @@ Numbers are used as they are, except that uint8 images are scaled to [0, 1] and 
 Python objects are rejected, since reading them could run code.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import zipfile

@@ -1,7 +1,5 @@
 """Interpret the cells of a table as people write them: numbers in any convention, missing values, and names."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Give a file's classes the numbers that they have in a trained model, and append those that are new."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Split a table by a column: whole groups, such as patients, or the latest rows become the test set."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from typing import Any

@@ -8,8 +8,6 @@
 The result is plain data, for `table_encoder.TableEncoder`. Nothing here imports torch.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 The clock time counts as it is written; a time zone is ignored.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple

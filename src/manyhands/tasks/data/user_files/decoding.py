@@ -1,7 +1,5 @@
 """Read a table or text in whatever character encoding it was saved."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Split delimited text into cells with pyarrow, also where its rows differ in width, and number their lines."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Count how new samples differ from those of training, batch by batch, and say so with an example."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 The file is in the format of safetensors. Each tensor holds sorted hashes, and its name is a `FingerprintKey` as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Hashes of samples, which are the same in every format of a file, on every machine and in every release."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A folder of images with one subfolder for each class, or with ``train`` and ``test`` folders that have those."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import re

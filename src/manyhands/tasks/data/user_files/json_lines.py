@@ -1,7 +1,5 @@
 """Read a JSON Lines file as objects with their line numbers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 What is *known* is the model's description, with its ``fingerprints``, and ``is_scored`` if it is not to be trained.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from typing import Any

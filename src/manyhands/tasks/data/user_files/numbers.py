@@ -1,7 +1,5 @@
 """Find the columns of a table that hold numbers, and read them with their decimal mark and unit."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import re

@@ -1,7 +1,5 @@
 """The options of ``file(…)``, and what the messages about all kinds of files share."""
 
-from __future__ import annotations
-
 import codecs
 import dataclasses
 import os

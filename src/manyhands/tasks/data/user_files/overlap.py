@@ -1,7 +1,5 @@
 """How many of the samples in a score the model has been trained on."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

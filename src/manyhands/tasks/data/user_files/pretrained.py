@@ -3,8 +3,6 @@
 Only configuration files are read, never weights or code.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib
 import json

@@ -1,7 +1,5 @@
 """A table as its file has it: named columns of text, or of numbers if the file has types."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections import Counter

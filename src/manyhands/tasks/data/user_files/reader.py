@@ -1,7 +1,5 @@
 """Load a user's file or folder, and keep what was inferred from it with a run, in ``data.json``."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -7,8 +7,6 @@
 Each other key that changes the meaning of a record is honored or rejected.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Mapping, Sequence

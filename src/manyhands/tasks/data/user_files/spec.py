@@ -3,8 +3,6 @@
 That text is all that a worker or a resumed run needs, from any directory. Nothing here imports torch or reads a file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

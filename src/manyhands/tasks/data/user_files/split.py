@@ -5,8 +5,6 @@ that the model has been trained on are not tested. Nothing depends on the task's
 tested alike.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Record what training has ``seen`` in the columns of a table, and compare new rows with that."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Its state is the description that runs and exports store: ``inputs`` (see `colum
 ``notation`` of the training file, and what training has ``seen`` in each column.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Read the named columns of a table, to train on or as new rows, without the titles and totals around them."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import logging

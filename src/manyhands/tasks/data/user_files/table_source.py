@@ -3,8 +3,6 @@
 An option comes first, then what the model's training file had if this file allows it, and then the file's own looks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """A table as training and test sets. Its `TableEncoder` is fitted to it, or is that of an earlier model."""
 
-from __future__ import annotations
-
 import dataclasses
 import shlex
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Find the target column of a table, and read it as classes or as the numbers of a regression."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ masked            15 % of the tokens are hidden, the same ones in every epoch; o
 encoder-decoder   the first half of a window is the input, and the second half the target
 """
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read tables whose columns have types: Parquet files and folders, data frames, and rows in memory or in JSON Lines."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Read a sheet of an Excel workbook with openpyxl, as the text that a CSV file of it would have."""
 
-from __future__ import annotations
-
 import csv
 import datetime
 import io

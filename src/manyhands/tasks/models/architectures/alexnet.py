@@ -8,8 +8,6 @@ ReLU follows each layer but the last. Pools take the maximum of 3×3 pixels with
 224×224 pixels in three colors. The model shows why its two halves are best split in different ways.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from torch import nn

@@ -8,8 +8,6 @@ Channels-last memory halves the time of a step on CPU: 2.7 ms instead of 5.2 ms 
 2.13; medians of 40, forward and backward). Results differ only by the order of summation.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import ClassVar
 

@@ -6,8 +6,6 @@ L lies above R in one table, so a sample (a user's row and an item's row) uses o
 ``loss=squared_error``; ``squared_error(l2=…)`` adds the usual λ/2·(‖L‖² + ‖R‖²).
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -8,8 +8,6 @@ V is the number of characters, L the length of windows, and w the width. The hea
 embedding, so the two may lie on different pipeline stages.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 import torch

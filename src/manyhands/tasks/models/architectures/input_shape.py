@@ -1,7 +1,5 @@
 """Check the shape of the samples that a model is built for."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import prod
 from typing import Any

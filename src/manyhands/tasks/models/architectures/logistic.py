@@ -4,8 +4,6 @@ With cross entropy its loss is convex, so every strategy must reach the same opt
 the *path* to it. With ``loss=squared_error`` it is the linear least squares of the 2018 slides.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from math import prod
 

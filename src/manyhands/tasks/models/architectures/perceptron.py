@@ -4,8 +4,6 @@ The slides give 795.2·h parameters, which is exact only at h = 50; with biases 
 the activation; it is ReLU by default here.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from itertools import pairwise
 from math import prod

@@ -6,8 +6,6 @@ With cross entropy the loss is log(1 + exp(−y·z)) for labels y = ±1. It is c
 There is no bias, because every sample would use it, and all workers would conflict there.
 """
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 from torch.nn import functional as F
 

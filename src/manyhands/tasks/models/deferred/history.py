@@ -1,7 +1,5 @@
 """The operator calls that produced the contents of a storage, and their replay."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """Move a model's parameters to the meta device for partitioning, and then give each worker's part its values."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 

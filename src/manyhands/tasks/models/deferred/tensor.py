@@ -4,8 +4,6 @@ A meta tensor would not do: initializers such as ``trunc_normal_`` skip it, and 
 them. A `DeferredTensor` is on the CPU to all who ask, and an operator on it gets its values by a replay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import copy

@@ -4,8 +4,6 @@ Only configurations and safetensors files are read, so no code of a model's repo
 from the data. What the user should know, such as that a head is new, is kept with the model (`get_notes`).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import importlib.util
 from typing import Any

@@ -6,8 +6,6 @@ tokens, and a token at each position   causal_lm; masked_lm for an encoder, seq2
 tokens, and a tag at each position     token_classification
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

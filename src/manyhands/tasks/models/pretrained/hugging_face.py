@@ -4,8 +4,6 @@ The result is the library's own class, so it can be saved with ``save_pretrained
 its output by the logits while it trains.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

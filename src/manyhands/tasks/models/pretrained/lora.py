@@ -1,7 +1,5 @@
 """Train low-rank adapters on a frozen model of transformers, with PEFT (LoRA: Hu et al. 2021, arXiv:2106.09685)."""
 
-from __future__ import annotations
-
 import dataclasses
 import importlib.util
 from collections.abc import Mapping, Sequence

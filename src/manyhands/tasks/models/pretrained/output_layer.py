@@ -1,7 +1,5 @@
 """Give the outputs of a published classifier or regressor their meaning: class names, their order, and a unit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What is asked of a published model, and what is known about it once it is built."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Build an image classifier of timm for the data's channels, size and classes."""
 
-from __future__ import annotations
-
 import difflib
 import os
 from typing import Any

@@ -6,8 +6,6 @@
 - Once a check has failed, whether here or in a program, no call on its parameters is native.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 A program copies its inputs, so it leaves out the calls on very large ones, such as the features of a whole graph.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

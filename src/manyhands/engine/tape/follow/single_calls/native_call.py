@@ -1,7 +1,5 @@
 """What a rule for single calls returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Rules that give torch's functional calls to the algorithms of `manyhands.operators`, as its modules would choose."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any

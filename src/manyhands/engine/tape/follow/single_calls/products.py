@@ -8,8 +8,6 @@ A weight's gradient can be added to ``.grad`` in place. That saves a temporary o
 autograd would keep that of a tied embedding through the whole backward pass.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Any operation may return a larger set than the exact one, and raises `UnsupportedOperator` if it cannot describe any.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 from collections.abc import Collection, Iterable, Sequence

@@ -5,8 +5,6 @@ that are finite, with their derivatives, at any finite argument. The backward pa
 value that no result depends on a gradient of zero, by which it multiplies whatever it has saved.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import math

@@ -8,8 +8,6 @@ Each module has a table ``RULES``, by the operator's name without a leading unde
 row in that module's test.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

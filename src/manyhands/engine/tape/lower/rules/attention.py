@@ -1,7 +1,5 @@
 """Lowers an `AttentionCall`, and torch's operators for attention without dropout."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Lowering rules for `nn.EmbeddingBag` with sums and means. Torch computes its maxima."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 A sequence is an image of one row. A transposed convolution is the gradient of a plain one's inputs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import functools

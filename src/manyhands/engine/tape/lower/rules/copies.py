@@ -1,7 +1,5 @@
 """Rules for operators that fill, copy, convert, join or pad tensors."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Lowering rules for elementwise operators: arithmetic, comparisons and activations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Lowering rules for operators that gather or scatter by integer index tensors, and for argmax and argmin."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Rules for the negative log-likelihood, which is the second half of a cross-entropy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

@@ -4,8 +4,6 @@ A training BatchNorm whose channels are innermost has kernels for its statistics
 formula, which fuses with a residual sum and an activation. All other cases are formulas and sums.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Sequence

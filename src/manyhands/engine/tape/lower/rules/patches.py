@@ -4,8 +4,6 @@ With a stride of 2, that matrix is about twice the input for a filter of 3 × 3,
 All views are [images, channels, height, width], and may have any strides.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ Each is described by one `ResamplingAxis` for the rows and one for the columns. 
 weighted sum with the transposed axes.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import struct

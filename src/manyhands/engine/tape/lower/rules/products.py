@@ -1,7 +1,5 @@
 """Lowering rules for matrix products, whose operands may have any strides."""
 
-from __future__ import annotations
-
 import enum
 import time
 from collections.abc import Callable, Sequence

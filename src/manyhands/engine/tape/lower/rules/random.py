@@ -1,7 +1,5 @@
 """Rules for dropout's masks and exponential noise, which are bit for bit those that torch would draw."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any

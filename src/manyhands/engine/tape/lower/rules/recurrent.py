@@ -4,8 +4,6 @@ The kernels' tape takes the place of oneDNN's workspace, so both passes are nati
 dispatch matrix products and elementwise operators, and need no rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

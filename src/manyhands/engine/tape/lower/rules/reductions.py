@@ -1,7 +1,5 @@
 """Lowering rules for sums, moments, extremes and norms, and for losses that reduce an elementwise formula."""
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Lowering rules for operators that pass over each row several times: softmax and layer normalization."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import functools

@@ -1,7 +1,5 @@
 """Lowering rules that fuse a backward operator with the producers of its operands, to save passes over memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ The slices that one slice of the output reads are stacked as channels. That leav
 the batch, to which Winograd's algorithm applies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ segment again and differentiates it. For that a node holds the inputs that its o
 before it for the others. So a metric that outlives its step does not keep the batch alive.
 """
 
-from __future__ import annotations
-
 import functools
 import operator
 import weakref

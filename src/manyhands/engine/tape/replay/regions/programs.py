@@ -1,7 +1,5 @@
 """The programs of a region. What outlives one of them is allocated by torch for each run, and not in an arena."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 All are lowered and optimized as one list of instructions, so the forward pass saves only what the kernels need.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Finishes a replayed region: runs its forward program, periodically checks it, and hands out its results."""
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable, Iterator, Mapping

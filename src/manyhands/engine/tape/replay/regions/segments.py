@@ -4,8 +4,6 @@ A result is *exposed* if Python keeps it or a view of it, or if several segments
 heads a segment, which has the calls whose gradients come through that call alone. Torch makes the kept views.
 """
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The logged step has run them, so only conditions on sizes need checking. One tha
 nothing, and leaves the call to torch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import math

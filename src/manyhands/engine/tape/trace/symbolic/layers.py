@@ -3,8 +3,6 @@
 Autograd calls a backward operator with the shapes of its forward operator, which has guarded them.
 """
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

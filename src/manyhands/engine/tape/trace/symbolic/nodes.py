@@ -1,7 +1,5 @@
 """The objects behind `torch.SymInt`, `torch.SymFloat` and `torch.SymBool`; torch calls their methods by name."""
 
-from __future__ import annotations
-
 import functools
 import math
 import operator

@@ -3,8 +3,6 @@
 A rule takes all arguments in the order of the schema. It returns one shape for all results, or a shape for `Each`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,7 +1,5 @@
 """Runs operators on real tensors, and gives their results symbolic sizes."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Derives the shapes, strides and offsets of views. A rule takes all arguments in the order of the schema."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """PipeDream's partition: stages that update after every micro-batch. See `strategy` for the rule and the paper."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ SOSP, arXiv 1806.03377, section 3.3. With p stages, w_k those of stage k and u_t
 It is in ``partitions`` because the update is part of the partition. The schedule is in `scheduling.pipedream`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -8,8 +8,6 @@ flat buffers.
 *Guarantee*: a micro-batch's backward uses the same version as its forward; `StashingReplica.log` records which.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

@@ -1,7 +1,5 @@
 """A schedule written by the user, with one line for each rank, in the format in which schedules are printed."""
 
-from __future__ import annotations
-
 from manyhands._internal import files
 from manyhands.errors import BadInput
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import PipelineSchedule, parse_schedule_text

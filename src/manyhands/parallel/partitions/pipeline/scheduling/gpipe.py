@@ -9,8 +9,6 @@ With p stages, m micro-batches and equal stages, for any cost of a forward and a
     in flight   m on every rank, so the paper recomputes activations
 """
 
-from __future__ import annotations
-
 from manyhands._internal.registry import Reference
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import (
     PipelineAction,

@@ -10,8 +10,6 @@ With v stages (chunks) on each of p ranks, stage s on rank s mod p, and m a mult
     sent        v times as much as 1F1B: each micro-batch passes every rank v times
 """
 
-from __future__ import annotations
-
 from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import (

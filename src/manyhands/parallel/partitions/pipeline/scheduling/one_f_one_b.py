@@ -13,8 +13,6 @@ hides a round trip that takes up to a times as long as a micro-batch's forward a
 bit for bit, and stage k holds min((p − 1 − k)(1 + a) + 1, m) micro-batches.
 """
 
-from __future__ import annotations
-
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput

@@ -12,8 +12,6 @@ With *vertical sync* a mini-batch uses at every stage the version that it used a
 everywhere, and d versions. `asynchronous.strategy` trains in this order.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from manyhands._internal.number_checks import check_integer

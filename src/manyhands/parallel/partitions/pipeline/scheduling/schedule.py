@@ -11,8 +11,6 @@ A schedule lists compute only. What is sent follows from it: the outputs after e
 Stage s lives on rank s mod p, so p ranks hold p stages, or a multiple of p (interleaved).
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

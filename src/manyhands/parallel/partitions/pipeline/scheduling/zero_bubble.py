@@ -10,8 +10,6 @@ costs f, i, w, and m ≥ p:
     in flight   min(p, m) on every rank, which 1F1B has only on its first stage
 """
 
-from __future__ import annotations
-
 from manyhands._internal.registry import Reference
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import (
     PipelineAction,

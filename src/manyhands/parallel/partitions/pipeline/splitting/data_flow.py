@@ -9,8 +9,6 @@ changed in place under another name. So is one after random numbers that every s
 region that backward recomputes. Costs are counted, not timed, so every process finds the same, also on the meta device.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import math

@@ -7,8 +7,6 @@ computes, and at the next stage's first module it leaves the forward. What it se
 *Guarantee*: a stage never computes with a placeholder. If a batch takes a path that needs one, it raises `BadInput`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -5,8 +5,6 @@ the modules around them. Blocks are opened if they are too few, or for balance u
 activations, as in a mixture of experts.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import math

@@ -6,8 +6,6 @@ that share one. `replay` splits all other models, and those that cannot be split
 The stages hold the model's own modules and parameters, so training them trains the model.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The stages of a model and their balancing, whether `sequential` or `replay` splits it."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Collection, Sequence

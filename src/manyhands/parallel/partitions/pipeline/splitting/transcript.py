@@ -9,8 +9,6 @@ A *transcript* has the result of each event as JSON: numbers and containers as t
 So a stage takes the same branches as the stages before it, also where they depend on activations.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools
