@@ -34,7 +34,6 @@ STACK_SHADES = ("#b4bcc5", TEXT_COLOR, GRAY, MUTED_TEXT_COLOR, GRID_COLOR)
 _FONTS = "system-ui, -apple-system, 'Segoe UI', Roboto, 'Helvetica Neue', Arial, sans-serif"
 _RC_PARAMS = {
     "svg.fonttype": "none",  # text stays text
-    "svg.hashsalt": "manyhands",  # ids are not random
     "text.parse_math": False,
     "font.size": FONT_SIZE_PX,
     "figure.dpi": 72,  # a point is a pixel
@@ -95,9 +94,12 @@ def render_svg(figure: Figure, prefix: str, *, title: str, description: str) -> 
         for child in list(parent):
             if child.tag.endswith(("metadata", "}style")):
                 parent.remove(child)
+    # Matplotlib's ids are random, or depend on digits that are not drawn. Nothing refers to a group.
+    named = [node for node in root.iter() if "id" in node.attrib and not node.tag.endswith("}g")]
+    ids = {node.attrib["id"]: f"{prefix}-{number}" for number, node in enumerate(named)}
     for node in root.iter():
         node.tag = node.tag.removeprefix(_SVG_NAMESPACE)
-        node.attrib = dict(_convert_attributes(node, prefix))
+        node.attrib = dict(_convert_attributes(node, ids))
         if node.tag != "text":
             node.text = None
         node.tail = None
@@ -118,15 +120,15 @@ def render_svg(figure: Figure, prefix: str, *, title: str, description: str) -> 
     return ElementTree.tostring(root, encoding="unicode")
 
 
-def _convert_attributes(node: ElementTree.Element, prefix: str) -> Iterator[tuple[str, str]]:
+def _convert_attributes(node: ElementTree.Element, ids: dict[str, str]) -> Iterator[tuple[str, str]]:
     styled = (part.split(":", 1) for part in node.get("style", "").split(";") if ":" in part)
     for key, value in {**node.attrib, **{k.strip(): v.strip() for k, v in styled}}.items():
         if key == "id":
-            if node.tag != "g":  # nothing refers to a group
-                yield key, f"{prefix}-{value}"
+            if value in ids:
+                yield key, ids[value]
         elif key == _XLINK_HREF:
-            yield "href", f"#{prefix}-{value[1:]}"
+            yield "href", f"#{ids[value[1:]]}"
         elif key in ("d", "x", "y", "transform"):
             yield key, " ".join(re.sub(r"\d+\.\d+", lambda m: f"{float(m[0]):.1f}", value).split())
         elif key != "style" and not key.startswith("font"):
-            yield key, value.replace("url(#", f"url(#{prefix}-")
+            yield key, f"url(#{ids[value[5:-1]]})" if value.startswith("url(#") else value
