@@ -22,6 +22,8 @@ from manyhands.launch.hash_seed import export_hash_seed
 #: The module that the server imports, so that its workers need not.
 PRELOAD_MODULE = "manyhands.training.preload"
 TRANSFORMERS_MODULE = "manyhands.training.preload_transformers"
+#: What each worker with a model of transformers loads, from the server or by itself.
+TRANSFORMERS_IMPORTS = "transformers.modeling_utils", "transformers.modeling_layers"
 #: What the server of this process has imported; empty before it starts.
 preloaded: list[str] = []
 #: Modules that the server imports before those. Add to them before it starts.

@@ -8,6 +8,7 @@ measured in the same way, since only the set's own code determines what it decod
 Results are kept in the user's cache, by versions and by the large libraries that the worker has imported.
 """
 
+import contextlib
 import dataclasses
 import gc
 import importlib
@@ -120,7 +121,7 @@ def get_process_memory(transport: str, workers: int, with_transformers: bool = F
         return ProcessMemory(resident_B, measured.kernels_B, resident_B)
     size = 1 if kind.shares_memory else min(workers, 2)
     inherits = kind.uses_fork_server() and fork_server.TRANSFORMERS_MODULE in fork_server.preloaded
-    modules = (fork_server.TRANSFORMERS_MODULE,) * (with_transformers or inherits)
+    modules = fork_server.TRANSFORMERS_IMPORTS if with_transformers or inherits else ()
     has_triton = importlib.util.find_spec("triton") is not None
     name = f"process {transport} {size}, imports {modules}, inherits {inherits}, triton {has_triton}"
     return _load_or_measure(_PROCESSES, name, measure_idle_process, arguments=modules, transport=transport, size=size)
@@ -162,7 +163,8 @@ def measure_idle_process(member: WorkerContext, *modules: str) -> dict[str, Any]
     data_sets.load("digits")
     started_B = _measure_resident_B()
     for module in modules:
-        importlib.import_module(module)
+        with contextlib.suppress(ImportError):  # an older release lacks it
+            importlib.import_module(module)
     _train(member, "perceptron", EAGER)
     previous_B = idle_B = _measure_resident_B()
     runners = dict(_KERNEL_RUNNERS)
