@@ -153,7 +153,8 @@ class Recurrent(Operator, nn.RNNBase):
     def _forward_budgeted(self, sequence: Any, hx: Any) -> Any:
         # Reentrant checkpointing runs without gradients first, and dropout must draw the same masks both times.
         drops = self.training and self.dropout > 0
-        if not (torch.is_grad_enabled() or drops):
+        # To the compiler of torch 2.16, no attribute of a recurrent module is None, so it sends all calls here.
+        if self.memory_B is None or not (torch.is_grad_enabled() or drops):
             return self._forward_unbudgeted(sequence, hx)
         is_traced = is_jit_tracing() or torch.compiler.is_exporting()
         if is_traced or is_in_transform() or is_in_forward_ad():
