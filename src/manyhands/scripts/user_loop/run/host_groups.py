@@ -7,6 +7,7 @@ import logging
 import os
 import time
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 from manyhands._internal.torch_compat.distributed import default_store, gloo_options, set_options_timeout
@@ -27,11 +28,14 @@ def confine_gloo(address: str) -> contextlib.ExitStack:
     interface = os.environ.get("GLOO_SOCKET_IFNAME")
 
     def connect(initialize: Callable[..., None], backend: Any, /, *args: Any, **options: Any) -> None:
-        is_usual = len(args) == 3 and options.keys() == {"timeout"}
-        if is_usual and os.environ.get("GLOO_SOCKET_IFNAME") == interface and "," not in (interface or ""):
+        has_devices = "options" in options or (len(args) > 3 and not isinstance(args[3], timedelta))
+        if not has_devices and os.environ.get("GLOO_SOCKET_IFNAME") == interface and "," not in (interface or ""):
             settings = gloo_options([dist.ProcessGroupGloo.create_device(hostname=address)])
-            set_options_timeout(settings, options["timeout"])
-            args, options = (*args, settings), {}
+            if (timeout := args[3] if len(args) > 3 else options.pop("timeout", None)) is not None:
+                set_options_timeout(settings, timeout)
+            for name in options.keys() - {"store", "rank", "size"}:
+                setattr(settings, name, options.pop(name))  # one that it lacks fails, rather than listen elsewhere
+            args, options = (*args[:3], *args[4:]), options | {"options": settings}
         initialize(backend, *args, **options)
         stop_loop_preemption()
 
