@@ -70,6 +70,7 @@ def choose_launch(mode: str, batch: int, hidden: int) -> LaunchConfig:
     # One stage: Triton must not move a load to an earlier step, in front of the store that it depends on.
     options: dict[str, int | str] = {"MODE": mode, "G": gates, "H": hidden, "BLOCK": block, "num_stages": 1}
     options["maxnreg"] = 255  # all that a thread can have; otherwise ptxas spills some to fit more programs
+    options["enable_fp_fusion"] = True  # Triton's default changes in 3.10, and 3.9 warns if it is left open
     if gates * block**2 <= MAX_RESIDENT_WEIGHTS:
         return LaunchConfig("resident", (batch, 1), options | {"CHUNK": 0, "num_warps": min(8, block**2 // 256)})
     if weights_B <= MAX_STREAMED_B and batch * weights_B <= MAX_TOTAL_STREAMED_B:
