@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 import traceback
+from multiprocessing import resource_tracker
 from pathlib import Path
 
 import torch
@@ -113,6 +114,8 @@ def train(variant, death, folder, note):
 
 
 def run_rank(variant, rank, deaths, folder, port):
+    if variant == "prefetch":  # outside the group that dies, since it removes the loader's semaphores
+        resource_tracker.ensure_running()
     os.setpgid(0, 0)
     notices = os.open(folder / f"notices-{rank}", os.O_WRONLY | os.O_CREAT)
     variables = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": WORKERS, "LOCAL_WORLD_SIZE": WORKERS}
