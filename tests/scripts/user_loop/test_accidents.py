@@ -267,6 +267,7 @@ def test_ctrl_c_within_an_update_saves_all_of_it(workers):
     assert {name: x.tolist() for name, x in saved.items()} == {"weight": [[7, 7]], "bias": [7]}
 
 
+@pytest.mark.e2e
 def test_ctrl_c_within_an_exchange_is_raised_after_it():
     body = """
         from manyhands.communication.communicator import Communicator

@@ -91,3 +91,6 @@ def _interrupt(_: int, frame: FrameType | None) -> None:
         raise KeyboardInterrupt
     caller.f_trace = interrupt
     sys.settrace(lambda *_: None)
+    # That instruments only the code on this greenlet's stack. Switching this on and off instruments the caller's.
+    caller.f_trace_opcodes = True
+    caller.f_trace_opcodes = False
