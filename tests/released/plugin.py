@@ -1,5 +1,6 @@
 """A pytest plugin that is copied beside an earlier release's tests. It applies ``releases.toml`` to them."""
 
+import contextlib
 import tomllib
 from multiprocessing import forkserver
 from pathlib import Path
@@ -48,3 +49,12 @@ def share_the_fork_server():
         return
     fork_server.server = forkserver._forkserver
     fork_server.server.set_forkserver_preload = lambda names: forkserver.set_forkserver_preload(names)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def without_progress_semaphore():
+    """On Python 3.14, tqdm's semaphore has a name, and the leak guard would blame the first test that uses it."""
+    with contextlib.suppress(ImportError):
+        from tqdm.std import TqdmDefaultWriteLock
+
+        TqdmDefaultWriteLock.mp_lock = None
