@@ -154,7 +154,8 @@ def test_imports_of_the_first_manual_work(path):
 
 
 def test_importing_the_package_loads_no_moved_module():
-    code = "import sys, manyhands; assert not {'torch', 'manyhands.planning'} & set(sys.modules)"
+    code = "import sys; before = set(sys.modules); import manyhands\n"
+    code += "assert not {'torch', 're', 'manyhands.planning'} & (sys.modules.keys() - before)"
     code += "; import manyhands.modelling; assert manyhands.modelling is manyhands.prediction"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=30)
 

@@ -7,7 +7,6 @@ import functools
 import importlib
 import importlib.util
 import os
-import re
 import sys
 from collections.abc import Mapping, Sequence
 from importlib.machinery import ModuleSpec
@@ -17,7 +16,7 @@ from typing import Any
 
 def _read_table() -> dict[str, str]:
     with open(os.path.join(os.path.dirname(__file__), "moved.txt"), encoding="utf-8") as file:
-        paths = ["manyhands." + path for path in re.sub("#.*", "", file.read()).split()]
+        paths = ["manyhands." + path for line in file for path in line.partition("#")[0].split()]
     return dict(zip(paths[::2], paths[1::2], strict=True))
 
 
@@ -99,6 +98,8 @@ FINDER = MovedFinder(MOVED)
 
 def update_paths(text: str) -> str:
     """Return a stored text, such as the name of an optimizer's class, with today's paths of our modules."""
+    import re  # it would make `import manyhands` a seventh slower
+
     return re.sub(r"(?<![\w.])manyhands(\.\w+)+", lambda path: FINDER.resolve(path[0]), text)
 
 
