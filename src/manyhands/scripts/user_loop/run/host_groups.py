@@ -7,7 +7,6 @@ import logging
 import os
 import time
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 from manyhands._internal.torch_compat.distributed import default_store, gloo_options, set_options_timeout
@@ -18,6 +17,7 @@ from manyhands.launch.hosts.files.barrier import share_files
 
 #: How long a rank holds back an error that another rank's death may have caused.
 BLAME_DELAY_S = 1.0
+_GLOO_PARAMETERS = "store", "rank", "size", "timeout", "enable_reconfigure"
 
 
 def confine_gloo(address: str) -> contextlib.ExitStack:
@@ -28,14 +28,15 @@ def confine_gloo(address: str) -> contextlib.ExitStack:
     interface = os.environ.get("GLOO_SOCKET_IFNAME")
 
     def connect(initialize: Callable[..., None], backend: Any, /, *args: Any, **options: Any) -> None:
-        has_devices = "options" in options or (len(args) > 3 and not isinstance(args[3], timedelta))
+        has_devices = any(isinstance(x, type(gloo_options([]))) for x in (*args, *options.values()))
         if not has_devices and os.environ.get("GLOO_SOCKET_IFNAME") == interface and "," not in (interface or ""):
+            given = dict(zip(_GLOO_PARAMETERS[: len(args)], args, strict=True), **options)
             settings = gloo_options([dist.ProcessGroupGloo.create_device(hostname=address)])
-            if (timeout := args[3] if len(args) > 3 else options.pop("timeout", None)) is not None:
-                set_options_timeout(settings, timeout)
-            for name in options.keys() - {"store", "rank", "size"}:
-                setattr(settings, name, options.pop(name))  # one that it lacks fails, rather than listen elsewhere
-            args, options = (*args[:3], *args[4:]), options | {"options": settings}
+            args, options = (given.pop("store"), given.pop("rank"), given.pop("size"), settings), {}
+            if "timeout" in given:
+                set_options_timeout(settings, given.pop("timeout"))
+            for name, value in given.items():
+                setattr(settings, name, value)  # one that it lacks fails, rather than listen elsewhere
         initialize(backend, *args, **options)
         stop_loop_preemption()
 
