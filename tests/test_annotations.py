@@ -14,6 +14,9 @@ import pytest
 from tests.test_source import FILES, SOURCE
 from tests.waiting import HANG_GUARD_S
 
+#: A module that imports one of these is checked only where that library is installed.
+EXTRAS = {"accelerate", "lightning", "ray", "timm", "torchvision", "transformers", "triton"}
+
 
 def list_failing_annotations(text, names):
     """Return the annotations of parameters and results that a module's names do not suffice for, by line."""
@@ -39,8 +42,8 @@ def check_library():
         name = ".".join(path.relative_to(SOURCE).with_suffix("").parts).removesuffix(".__init__")
         try:
             module = importlib.import_module(name)
-        except ImportError:
-            if ".integrations." not in name and ".gpu." not in name:  # these need extras
+        except ModuleNotFoundError as error:
+            if error.name.partition(".")[0] not in EXTRAS:
                 raise
             continue
         failures += [f"{path}:{failure}" for failure in list_failing_annotations(text, vars(module))]
