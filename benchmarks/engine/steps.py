@@ -17,7 +17,7 @@ A step is zero_grad, forward, loss, backward, clipping and update, on the same m
 PyTorch gets the fused optimizer, clipping by foreach, our malloc settings, flushed denormals, and the memory layout
 that is faster in eager mode. Every candidate has its own processes, which sleep while another is timed.
 
-A speed-up is the best rival's median step over ours, with the p10 – p90 of that ratio within a round. The engine checks
+A speed-up is the best rival's median step over ours in one round: the median and p10 – p90 of these. The engine checks
 a recorded step against PyTorch at growing intervals; medians ignore these slower steps. The first step and the
 peak memory (resident, of the largest process) cover the first five steps, checks included. The share of matrix products
 and convolutions is that of ``accelerate``; their rate counts operations by definition, so Winograd can exceed the peak.
@@ -161,11 +161,6 @@ def start_ours(name: str, label: str) -> Any:
     return steps.OwnLoop(name, "gloo" if label == "gloo" else "shared", "eager" if label == "exchange" else "auto")
 
 
-def compute_speedup(rounds: Rounds, rival: str, ours: str) -> Spread:
-    """Return the ratio of the medians, with the spread of the ratio within a round."""
-    return rounds.ratio(rival, ours)._replace(median=rounds.seconds(rival).median / rounds.seconds(ours).median)
-
-
 def compute_details(label: str, startups: Startups, step_s: float, peak_flops: float) -> dict[str, float]:
     """Return our candidate's first step, its peak memory over eager's, and the share and rate of its products."""
     details = {}
@@ -191,9 +186,9 @@ def report_rounds(row: Row, rounds: Rounds, startups: Startups, report: Report) 
     details = {}
     for label in (label for label in labels if label in OURS):
         if pytorch:
-            row.speedups[label] = ratios[f"{row.rival} / {label}"] = compute_speedup(rounds, row.rival, label)
+            row.speedups[label] = ratios[f"{row.rival} / {label}"] = rounds.ratio(row.rival, label)
         if jax:
-            ratios[f"JAX / {label}"] = compute_speedup(rounds, rounds.fastest(jax), label)
+            ratios[f"JAX / {label}"] = rounds.ratio(rounds.fastest(jax), label)
         details |= compute_details(label, startups, rounds.seconds(label).median, report.machine["peak_flops"])
     title = f"{FAMILIES[row.name].title}, batch {FAMILIES[row.name].batch_size}"
     report.row(
