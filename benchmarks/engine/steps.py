@@ -17,10 +17,11 @@ A step is zero_grad, forward, loss, backward, clipping and update, on the same m
 PyTorch gets the fused optimizer, clipping by foreach, our malloc settings, flushed denormals, and the memory layout
 that is faster in eager mode. Every candidate has its own processes, which sleep while another is timed.
 
-A speed-up is the best rival's median step over ours in one round: the median and p10 – p90 of these. The engine checks
-a recorded step against PyTorch at growing intervals; medians ignore these slower steps. The first step and the
-peak memory (resident, of the largest process) cover the first five steps, checks included. The share of matrix products
-and convolutions is that of ``accelerate``; their rate counts operations by definition, so Winograd can exceed the peak.
+Each round gives one ratio: the best rival's median step over ours. A speed-up is the median of these ratios, with their
+p10 – p90. The engine checks a recorded step against PyTorch at growing intervals; medians ignore these slower steps.
+The first step and the peak memory (resident, of the largest process) cover the first five steps, checks included. The
+share of matrix products and convolutions is that of ``accelerate``; their rate counts operations by definition, so
+Winograd can exceed the peak.
 
     python -m benchmarks.engine.steps [--families ppo,gpt] [--candidates loop,eager] [--seconds 10] [--json FILE]
 """
