@@ -13,7 +13,7 @@ import signal
 import socket
 import sys
 import traceback
-from multiprocessing import resource_tracker
+from multiprocessing import resource_tracker, set_forkserver_preload
 from pathlib import Path
 
 import torch
@@ -141,6 +141,8 @@ def main(variant, top, cases):
         exchange.MIN_BUCKET_B = exchange.MIN_TABLE_B = 1
     for module in ("scripts.user_loop.join", "scripts.user_loop.worker", "engine.native"):  # not in each forked rank
         importlib.import_module(f"manyhands.{module}")
+    # A fork server preloads a main script but no main module, so each epoch's loader process would import torch.
+    set_forkserver_preload([__spec__.name])
     gc.freeze()
     for number, deaths in enumerate(json.loads(cases)):
         (folder := Path(top, str(number))).mkdir()
