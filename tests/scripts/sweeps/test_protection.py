@@ -10,7 +10,7 @@ import pytest
 from manyhands.engine.autostart.workspace.copies import MAX_COPIED_B, MAX_ENTRIES
 from tests.launch.hosts.fake_ssh import write_files
 from tests.scripts.sweeps.levels import LEVELS, confine
-from tests.scripts.sweeps.project import finish
+from tests.scripts.sweeps.project import finish, read_tree
 
 pytestmark = pytest.mark.wide
 
@@ -238,11 +238,12 @@ def test_a_second_sweep_leaves_the_results_of_the_first(project, monkeypatch, le
     write_files({(home := project.folder.parent / "home") / "runs/paper": "mine"})
     monkeypatch.setenv("HOME", str(home))
     project.prefix = functools.partial(confine, level)
-    for out, status in ("first", 0), ("second", 1):
+    for out in "first", "second":
         project.write(f"Path(sys.argv[2]).write_text({out!r})")
         words = "sweep", f"--out={out}", "--over=x=1", "job.py", "{x}", f"{home}/runs/{{trial}}.txt"
-        text = finish(project.command(*words), status)
-    assert f"{home}/runs/x-1.txt" in text
+        text = finish(project.command(*words))
+    assert f"{home}/runs" in text
+    assert Path(f"second/trials/x-1/elsewhere{home}/runs/x-1.txt").read_text() == "second"
     assert (home / "runs/x-1.txt").read_text() == "first"
 
 
@@ -274,15 +275,41 @@ X == "2" and Path(os.path.expanduser("~/results"), "paper").write_text(X)
 """)
     project.prefix = functools.partial(confine, level)
     words = "sweep", "--out=out", "--over=x=1,2", "--at-once=1", "job.py", "{x}", f"{home}/runs/{{trial}}"
-    text = finish(project.command(*words), int(level != "overlay"))
+    text = finish(project.command(*words))
     found = {
         str(x.relative_to(home)): x.read_text() for x in home.rglob("*") if x.is_file() and "matplotlib" not in str(x)
     }
     assert found == {"results/paper": "mine", "results/log": "012"} | {
         name.format(x): x for x in "12" for name in ("runs/x-{}/model", "results/{}", ".cache/{}")
     }
-    if level == "overlay":
-        assert f"What trials write in {home}/results is in each one's elsewhere/" in text
-        assert Path(f"{project.out}/trials/x-2/elsewhere{home}/results/paper").read_text() == "2"
-    else:
-        assert f"x=2 may not write {home}/results/paper" in text
+    assert f"What trials write in {home}/results is in each one's elsewhere/" in text
+    assert Path(f"{project.out}/trials/x-2/elsewhere{home}/results/paper").read_text() == "2"
+
+
+@pytest.mark.parametrize("level", LEVELS[:2])
+def test_output_path_does_not_expose_the_files_beside_it(project, monkeypatch, level):
+    write_files({(home := project.folder.parent / "home") / "runs/best/model": "mine"})
+    monkeypatch.setenv("HOME", str(home))
+    project.write("""
+os.system(f"mkdir {sys.argv[2]} && cd {sys.argv[2]} && echo {X} > model; cp model ../best; rm -r ../best")
+""")
+    project.prefix = functools.partial(confine, level)
+    finish(project.command("sweep", "--out=out", "--over=x=1", "job.py", "{x}", f"{home}/runs/{{trial}}"))
+    assert read_tree(home / "runs") == {"best/model": "mine", "x-1/model": "1\n"}
+
+
+@pytest.mark.parametrize("level", LEVELS)
+def test_continued_sweep_keeps_what_the_user_has_put_into_a_failed_trials_folder(project, monkeypatch, level):
+    (home := project.folder.parent / "home").mkdir()
+    monkeypatch.setenv("HOME", str(home))
+    project.prefix = functools.partial(confine, level)
+    words = "sweep", "--out=out", "--over=x=1", "job.py", "{x}", f"{home}/runs/{{trial}}"
+    script = "os.makedirs(sys.argv[2], exist_ok=True)\nPath(sys.argv[2], 'model').write_text(X)\nsys.exit({})"
+    project.write(script.format(1))
+    finish(project.command(*words), 1)
+    assert not (home / "runs/x-1").exists()
+    write_files({home / "runs/x-1/model": "mine"})
+    project.write(script.format(0))
+    finish(project.command(*words))
+    assert read_tree(home / "runs") == {"x-1/model": "mine"}
+    assert read_tree(f"{project.out}/trials/x-1/elsewhere{home}/runs") == {"x-1/model": "1"}

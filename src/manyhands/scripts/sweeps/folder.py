@@ -5,7 +5,6 @@
     trials/NAME/     a trial's ``result.json``, ``output.log`` and ``files/``
     earlier/NAME.N/  attempts that were interrupted or replaced
     .claims/         which trial has written a file in place
-    .starts/NAME     made by a trial's first attempt
 
 An attempt enters ``trials`` by one rename, which fails if another has. So a trial has one whole result, or none.
 """
@@ -131,13 +130,6 @@ class SweepFolder:
         """Settle the attempts of a command that was killed."""
         for attempt in list(self.running.iterdir()):
             self.settle(attempt)
-
-    def note_start(self, trial: str) -> int:
-        """Return when the first attempt of a trial began, which may be now, in nanoseconds."""
-        (start := self.path / ".starts" / trial).parent.mkdir(exist_ok=True)
-        with contextlib.suppress(FileExistsError):
-            start.touch(exist_ok=False)
-        return start.stat().st_mtime_ns
 
     def drop_old_claims(self, replaced: Collection[str]) -> None:
         """Let any trial write those files again that the user has removed.

@@ -105,7 +105,6 @@ class TrialKeeper:
     def _keep(self, number: int, attempt: Path, slot: TrialSlot, runner: socket.socket) -> None:
         signals, sweep = _catch_signals(), self._sweep
         workspace = Workspace(self._files.plan, attempt, trial=sweep.name(number), claims=str(self._folder.claims))
-        workspace.first_began_ns = min(workspace.began_ns, self._folder.note_start(workspace.trial))
         with contextlib.closing(workspace):
             workspace.build()
             self._files.hide_delivered(workspace)
@@ -153,7 +152,8 @@ class TrialKeeper:
         inputs = trial_log.hash_inputs(is_python=is_python, is_remote=record.is_remote)
         trial_log.keep_originals()
         notes = [*record.notes, *trial_log.list_notes(str(self._folder.claims), has_run=not record.exit_code)]
-        notes += self._files.deliver(workspace, written, trial_log.appended)
+        if record.status == "done":
+            notes += self._files.deliver(workspace, written, trial_log.appended)
         with contextlib.suppress(FileNotFoundError):
             (workspace.folder / CONTROL / _REPORT_FILE).rename(workspace.folder / _REPORT_FILE)
         collect_files(workspace.folder, workspace.stamps, workspace.plan.snapshot.links)

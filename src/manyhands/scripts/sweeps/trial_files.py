@@ -16,7 +16,6 @@ from manyhands.engine.autostart.workspace.libc import copy_file
 from manyhands.engine.autostart.workspace.overlay import OverlayMounts
 from manyhands.engine.autostart.workspace.paths import (
     COMMON,
-    OUTPUT,
     OWN,
     find_existing,
     find_kind,
@@ -29,6 +28,7 @@ from manyhands.engine.autostart.workspace.snapshot import (
     MAX_ROOTS,
     SYSTEM_FOLDERS,
     ProjectSnapshot,
+    get_home,
     iter_entries,
 )
 from manyhands.engine.autostart.workspace.written import ELSEWHERE, is_result
@@ -40,8 +40,6 @@ from manyhands.scripts.sweeps.sweep import ScriptSweep
 
 #: In the sweep's folder: the snapshot for the tasks of Slurm.
 SNAPSHOT_FILE = "slurm/snapshot.tar"
-#: The most trials inspected to tell whether a path with a placeholder names their results or their data.
-MAX_INSPECTED = 1000
 #: The most files of earlier trials, once delivered, that are hidden from a later one.
 MAX_HIDDEN = 300
 _CURE = "Move it away, give each trial a path of its own with {trial}, or let all write it with --shared"
@@ -73,13 +71,12 @@ class TrialFiles:
         self._sweep = sweep
         self._snapshot = snapshot
         self._claims = str(folder.claims)
+        for path in self._list_templates():
+            folder_name = os.path.dirname(path.partition("{")[0])
+            with contextlib.suppress(OSError):  # no view can add a folder to the root
+                os.makedirs(folder_name) if find_existing(folder_name) == os.sep else None
         spelled = places.list_spelled_paths(snapshot, [word.partition("{")[0] for word in _list_words(sweep)])
         kinds = places.choose_trial_places(snapshot, spelled)
-        for path in self._list_result_folders(str(folder.path)):
-            if find_kind(kinds, path) == OWN and path not in kinds:
-                with contextlib.suppress(OSError):
-                    os.makedirs(path, exist_ok=True)
-                    kinds[path] = OUTPUT
         shared = list(map(os.path.realpath, sweep.shared))
         kinds = {path: x for path, x in kinds.items() if not is_within_any(path, shared)} | dict.fromkeys(
             shared, COMMON
@@ -88,21 +85,10 @@ class TrialFiles:
         self.plan = WorkspacePlan(
             snapshot,
             kinds,
-            spelled,
+            [get_home(), *spelled],
             hidden=str(folder.path),
-            outputs=[x for x in self._outputs if not os.path.isfile(x)],
             is_enforced=not sweep.is_unprotected,
         )
-
-    def _list_result_folders(self, out: str) -> Iterator[str]:
-        """Yield the folders outside the project in which an argument names a path for each trial."""
-        for path in self._list_templates():
-            folder = os.path.realpath(os.path.dirname(path.partition("{")[0]))
-            filled = (fill_words([path], settings)[0] for settings in itertools.islice(self._sweep.grid, MAX_INSPECTED))
-            is_outside = is_within(folder, out) or not is_within_any(folder, self._snapshot.roots)
-            is_new = "{trial}" in path or not all(map(os.path.exists, filled))
-            if is_outside and is_new and not is_within(self._snapshot.project, folder):
-                yield folder
 
     def _list_templates(self) -> list[str]:
         paths = (x for word in self._sweep.words for x in iter_path_candidates(localize_word(word, self._sweep)))
@@ -140,13 +126,14 @@ class TrialFiles:
         for line in lines:
             for name in re.findall(r"""(?<=['"‘])[^'"‘’]+(?=['"’])|[^\s'"‘’:]+""", line):
                 real = os.path.realpath(os.path.join(workspace.current, name))
-                is_ours = find_kind(self.plan.places, real) in (OWN, OUTPUT) and not is_within_any(real, private)
+                is_ours = find_kind(self.plan.places, real) == OWN and not is_within_any(real, private)
                 is_users = os.access(find_existing(real), os.W_OK) and not is_within_any(real, SYSTEM_FOLDERS)
                 if is_ours and is_users and (has_failed or is_within_any(real, self._snapshot.roots)):
                     shown = os.path.relpath(real) if is_within(real, self._snapshot.current) else real
                     if not os.path.lexists(real):
                         return (
-                            f"may not create {shown} by this path. Use a relative one, or name its folder with --shared"
+                            f"may not create {shown} by this path. Use a relative one, pass it as an argument, or "
+                            "name its folder with --shared"
                         )
                     return f"may not write {shown}, which belongs to you. {_CURE}"
         return ""
@@ -158,12 +145,12 @@ class TrialFiles:
         return [f"A trial may have tried to change a file of yours that it has no copy of{names}. {_CURE}."]
 
     def deliver(self, workspace: Workspace, written: Iterable[str], appended: Mapping[str, int]) -> list[str]:
-        """Move what is new from an overlay to the absolute paths that the script spells out; return notes on the rest.
+        """Move what is new from a view to the absolute paths that the script spells out; return notes on the rest.
 
         The trial has only ``appended`` to some files, from these offsets on.
         """
         kept = set()
-        for path in written if self.plan.level == "overlay" else ():
+        for path in written:
             source, is_outside = workspace.root + path, not is_within_any(path, self._snapshot.roots)
             is_spelled = is_outside and path.startswith(tuple(self._outputs))
             if not is_result(path):

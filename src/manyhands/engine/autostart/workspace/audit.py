@@ -19,9 +19,7 @@ from manyhands.engine.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.engine.autostart.workspace.paths import (
     COMMON,
     LINK_MARK,
-    OUTPUT,
     OWN,
-    TEMPORARY,
     choose_target,
     find_kind,
     is_source,
@@ -47,10 +45,7 @@ def watch_files(**settings: Any) -> None:
 
 
 class FileAudit:
-    """``root`` is that of a copied view, and empty in an overlay. A dry run has no ``trial`` and no ``claims``.
-
-    ``first_began_ns`` is the start of the trial's first attempt. A later file with its name counts as its own.
-    """
+    """``root`` is that of a copied view, and empty in an overlay. A dry run has no ``trial`` and no ``claims``."""
 
     def __init__(
         self,
@@ -62,8 +57,6 @@ class FileAudit:
         places: Mapping[str, str],
         log: str,
         claims: str,
-        began_ns: int,
-        first_began_ns: int,
     ) -> None:
         self._trial = trial
         self._root = root
@@ -72,8 +65,6 @@ class FileAudit:
         self._places = places
         self._log_file = log
         self._claims = claims
-        self._began_ns = began_ns
-        self._first_began_ns = first_began_ns
         self._logged: dict[tuple[str, str], set[str]] = {}  # by the kind and the suffix
         self._busy: set[int] = set()  # the threads that are inside a handler
 
@@ -247,12 +238,9 @@ class FileAudit:
         kind = find_kind(self._places, path) if path else COMMON
         if kind == COMMON or (is_within(path, self._root) if self._root else kind == OWN):
             return COMMON
-        if not self._trial:
-            raise PermissionError(errno.EACCES, "Permission denied, since a dry run has no copy of this path", path)
-        since_ns = (self._first_began_ns if _has_name(path, self._trial) else self._began_ns) - 10**7  # a clock's tick
-        is_older = kind != TEMPORARY and os.path.lexists(path) and os.lstat(path).st_ctime_ns < since_ns
-        if is_older and not os.path.islink(name_claim(self._claims, path)):
-            raise PermissionError(errno.EACCES, "Permission denied, since a trial may not change your own file", path)
+        if kind == OWN:
+            owner = "a trial" if self._trial else "a dry run"
+            raise PermissionError(errno.EACCES, f"Permission denied, since {owner} has no copy of this path", path)
         return kind
 
     def _claim(self, path: str, *, is_model: bool) -> None:
@@ -279,16 +267,15 @@ class FileAudit:
         if flags & os.O_TRUNC:
             self._before_overwrite(path)
         elif flags & _WRITING_FLAGS:
-            self._before_change(path, is_harmless=bool(flags & os.O_APPEND))
+            self._before_change(path)
             if flags & os.O_APPEND and self._is_new(APPENDED, real := os.path.realpath(os.fsdecode(path))):
-                self._log(APPENDED, real, os.path.getsize(real) if os.path.isfile(real) else 0)
+                self._log(APPENDED, real.removeprefix(self._root), os.path.getsize(real) if os.path.isfile(real) else 0)
         if not flags & (os.O_TRUNC | os.O_WRONLY):
             self._note_read(os.fsdecode(path))
 
-    def _before_change(self, path: Any, dir_fd: int | None = None, *, is_harmless: bool = False) -> None:
+    def _before_change(self, path: Any, dir_fd: int | None = None) -> None:
         self._detach(place := self._locate(path, dir_fd))
-        if not (is_harmless and find_kind(self._places, place) == OUTPUT):
-            self._check(place)
+        self._check(place)
 
     def _before_metadata(self, path: Any, *others: Any) -> None:
         self._before_change(path, others[-1])
@@ -344,13 +331,6 @@ def name_claim(claims: str, path: str) -> str:
     import hashlib
 
     return os.path.join(claims, hashlib.sha256(os.fsencode(path)).hexdigest()[:32])
-
-
-def _has_name(path: str, trial: str) -> bool:
-    """Return whether a path holds a trial's whole name: ``x-10`` and ``x-1.5`` do not hold ``x-1``."""
-    import re
-
-    return re.search(rf"(?<![^\W_]){re.escape(trial)}(?![^\W_]|\.\d)", path) is not None
 
 
 def _is_users(path: str) -> bool:

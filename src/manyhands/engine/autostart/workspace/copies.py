@@ -11,7 +11,16 @@ import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 
 from manyhands.engine.autostart.workspace.libc import copy_file, try_clone
-from manyhands.engine.autostart.workspace.paths import COMMON, choose_target, is_within, is_within_any, iter_parents
+from manyhands.engine.autostart.workspace.paths import (
+    COMMON,
+    OWN,
+    choose_target,
+    find_existing,
+    find_kind,
+    is_within,
+    is_within_any,
+    iter_parents,
+)
 from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot, is_tool_folder, iter_entries, iter_tree
 
 #: What each view copies besides the snapshot. Clones take no space, so only their number counts.
@@ -39,10 +48,15 @@ class CopiedView:
         common = {path for path, kind in places.items() if kind == COMMON and is_within_any(path, roots)}
         self._folders = {x for path in (*roots, *snapshot.files, *common) for x in iter_parents(path)}
         self._folders.add(snapshot.current)
+        distant = set(itertools.islice(iter_parents(snapshot.current), NEAR_LEVELS, None))
+        # Only Python replaces a link to a folder, so other programs need real ones to make files near a seed.
+        for path in {find_existing(x) for x in seeds if find_kind(places, x) == OWN and not is_within_any(x, roots)}:
+            distant.update(above := set(iter_parents(path)) - self._folders)
+            is_small = os.path.isdir(path) and not any(itertools.islice(iter_entries(path), MAX_DISTANT_ENTRIES, None))
+            self._folders |= above | ({path} if is_small else set())
         self._skipped = {hidden, *snapshot.files, *common, *self._folders}
         self._other_links += common - self._folders
         needed = {x for path in seeds for x in (path, *iter_parents(path))}
-        distant = set(itertools.islice(iter_parents(snapshot.current), NEAR_LEVELS, None))
         tops = []
         for folder in self._folders:
             entries = [entry for entry in iter_entries(folder) if entry.path not in self._skipped]

@@ -79,11 +79,7 @@ def main(settings_text: str, words: list[str]) -> None:
     if not is_safe and not settings["unprotected"]:
         sys.exit("The kernel did not accept the rules that protect existing files. --unprotected runs without them.")
     variables = {**os.environ, **workspace.list_variables(), "TMPDIR": folder, "PYTHONDONTWRITEBYTECODE": "1"}
-    variables |= {
-        name: workspace.lead(os.environ[name])
-        for name in ("HOME", *places.list_cache_variables())
-        if name in os.environ
-    }
+    variables |= {name: workspace.lead(os.environ[name]) for name in places.list_cache_variables()}
     variables |= {name: os.path.join(scratch, name.lower()) for name in _COMPILER_CACHES}
     variables |= {"WANDB_MODE": "disabled", "HF_HUB_DISABLE_XET": "1"}  # whose compiled code cannot write to links
     record = read_record()

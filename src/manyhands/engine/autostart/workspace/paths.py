@@ -9,8 +9,6 @@ OWN = "own"
 COMMON = "common"
 #: So they do these, but two trials are not meant to write the same file there.
 TEMPORARY = "temporary"
-#: The same for a folder of results, in which Python may not replace the user's earlier files.
-OUTPUT = "output"
 
 #: The targets of our links begin with this, which tells them from the script's own.
 LINK_MARK = "/."

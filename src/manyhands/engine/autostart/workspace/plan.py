@@ -13,7 +13,6 @@ from manyhands.engine.autostart.workspace import landlock, overlay
 from manyhands.engine.autostart.workspace.copies import CopiedView
 from manyhands.engine.autostart.workspace.paths import (
     COMMON,
-    OUTPUT,
     OWN,
     TEMPORARY,
     find_existing,
@@ -35,8 +34,8 @@ _PATH_IN_WORD = re.compile(r"""^(?:[\w.-]+=)?(/.*)|(?<=['"])(/[^'"]*)""", re.DOT
 class WorkspacePlan:
     """What all workspaces in the folder ``hidden`` have in common.
 
-    Besides its own ``places``, a script may write near the ``seeds``. Without an overlay, it writes in place to the
-    ``outputs``, if there are any. Unless it ``is_enforced``, it has neither an overlay nor Landlock.
+    Besides its own ``places``, a script may write near the ``seeds``. Unless it ``is_enforced``, it has neither
+    an overlay nor Landlock.
     """
 
     def __init__(
@@ -46,11 +45,11 @@ class WorkspacePlan:
         seeds: Sequence[str],
         *,
         hidden: str,
-        outputs: Sequence[str] = (),
         is_enforced: bool = True,
     ) -> None:
         self.snapshot = snapshot
         self.places = dict(places)
+        self.seeds = tuple(seeds)
         self.hidden = hidden
         #: Files that are written in place, with others beside them: databases, and files that do not exist yet.
         self.databases = [x for x, kind in places.items() if kind == COMMON and _may_be_database(x)]
@@ -73,9 +72,6 @@ class WorkspacePlan:
             self.level = "overlay"
             return
         self.view = CopiedView(snapshot, places, seeds, hidden=hidden)
-        for folder in (x for path in outputs if os.path.isdir(x := find_existing(path))):
-            if find_kind(places, folder) == OWN and folder not in places and not is_within(snapshot.project, folder):
-                self.places[folder] = OUTPUT
         if any(is_within_any(os.path.dirname(x), snapshot.roots) for x in self.databases):
             self.level = "none"  # Landlock could allow a database's journal only with all else in its folder
 
@@ -97,8 +93,7 @@ class Workspace:
         self.root = str(folder / ROOT)
         #: Of the copies that the view has begun with.
         self.stamps: dict[str, Stamp | None] = {}
-        #: The start of this attempt, and of the trial's first.
-        self.began_ns = self.first_began_ns = time.time_ns()
+        self.began_ns = time.time_ns()
         self.trial = trial
         self._temporary = ""
         self._aliases = {"control": str(folder / CONTROL), **({"claims": claims} if claims else {})}
@@ -144,7 +139,8 @@ class Workspace:
             known = find_existing(real := os.path.realpath(path))
             is_program = os.path.isfile(path) and os.access(path, os.X_OK) and real not in self.plan.snapshot.files
             is_own = find_kind(self.plan.places, real) == OWN and known != os.sep and not is_program
-            if not is_own or is_within(real, self.plan.hidden) or not os.path.exists(self.root + known):
+            is_in_view = real.startswith(self.plan.seeds) or os.path.exists(self.root + known)
+            if not (is_own and is_in_view) or is_within(real, self.plan.hidden):
                 return match[0]
             return match[0].removesuffix(path) + self.root + path
 
@@ -161,14 +157,13 @@ class Workspace:
                 "places": self.plan.places | dict.fromkeys(self._aliases.values() if self.prefix else (), COMMON),
                 "log": os.path.join(self.locate("control"), LOG_FILE),
                 "claims": self.locate("claims") if self.trial else "",
-                "began_ns": self.began_ns,
-                "first_began_ns": self.first_began_ns,
             }
         )
 
     def list_variables(self) -> dict[str, str]:
         """Return what has to change in the script's environment."""
-        return {"PWD": self.current} | ({"TMPDIR": self._temporary} if self._temporary else {})
+        home = {"HOME": self.lead(os.path.expanduser("~"))} if self.prefix else {}
+        return {"PWD": self.current, **home} | ({"TMPDIR": self._temporary} if self._temporary else {})
 
     def enter(self) -> None:
         """Confine this process, which must have one thread and is about to run the script. Raises OSError."""
