@@ -8,7 +8,7 @@ import contextlib
 import ctypes
 import functools
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -23,6 +23,13 @@ from manyhands._internal.torch_compat.modes import (
 from manyhands._internal.torch_compat.operators import argument_defaults, call_composite, is_composite, operator_packet
 
 GENERATOR = torch.default_generator
+
+
+class DeviceState(Protocol):
+    """A state of another device's generator."""
+
+    def repeat(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which operators draw from this state."""
 
 
 def fork_generator(state: Tensor) -> torch.Generator:
@@ -72,10 +79,11 @@ def get_generator() -> torch.Generator:
 
 
 @contextlib.contextmanager
-def repeat_draws(state: Tensor | None) -> Iterator[None]:
+def repeat_draws(state: Tensor | DeviceState | None) -> Iterator[None]:
     """Let this thread's operators draw from an earlier ``state`` inside the context, if there is one."""
-    if state is None:
-        yield
+    if not isinstance(state, Tensor):
+        with contextlib.nullcontext() if state is None else state.repeat():
+            yield
         return
     mode = _RepeatedDraws(fork_generator(state))
     try:

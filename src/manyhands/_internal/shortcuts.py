@@ -30,6 +30,7 @@ SHORTCUTS = (
     "widening",
     "compile",
     # Following a step
+    "graphs",
     "shared_code",
     "openers",
     "stock_jumps",

@@ -17,6 +17,7 @@ from manyhands.engine.acceleration_report import AccelerationReport as Accelerat
 from manyhands.engine.acceleration_report import CostlyReason
 from manyhands.engine.adoption import Adopter, close_adopters
 from manyhands.engine.operators.bindings.kernels import kernel_clock, limit_threads_to_quota, release_threads
+from manyhands.engine.tape.backends import find_backend
 from manyhands.engine.tape.defer.costs import OPERATOR_S
 from manyhands.engine.tape.follow import support
 from manyhands.engine.tape.follow.follower import Follower
@@ -126,8 +127,8 @@ class Acceleration:
         if not (objects or _takes_all):
             return
         models = [x for x in objects if isinstance(x, nn.Module)]
-        devices = {p.device.type for model in models for p in model.parameters()}
-        self._obstacle = NOT_ON_CPU.text if devices and "cpu" not in devices else support.find_obstacle()
+        devices = {p.device for model in models for p in model.parameters()}
+        self._obstacle = NOT_ON_CPU.text if devices and not any(map(find_backend, devices)) else support.find_obstacle()
         if any(_takes_all or claim & _list_ids(objects) for claim in _claims):
             self._obstacle = HAS_WORKER
         if self._obstacle:

@@ -131,7 +131,8 @@ class Adopter:
                 if has_appeared and is_compiled_in_place(module):  # its wrapper would keep it alive
                     continue
                 if is_whole or module is model:
-                    undo.enter_context(use_native_layer(module))
+                    if all(p is None or p.is_cpu for p in own_parameters(module).values()):
+                        undo.enter_context(use_native_layer(module))
                     undo.enter_context(follow_module(self.follower, module))
                     if id(module) not in skipped and (shortcut := skip_stock_python(self.follower, module)):
                         undo.enter_context(shortcut)

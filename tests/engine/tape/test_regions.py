@@ -14,7 +14,8 @@ from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
 from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.tape.replay.regions.programs import BackwardProgram, ForwardProgram
+from manyhands.engine.tape.compile.executable import Executable
+from manyhands.engine.tape.replay.regions.programs import BackwardProgram
 from tests.engine.tape.databases import without_budget, without_periodic_checks
 from tests.engine.tape.loops import Reverse
 from tests.engine.tape.programs import needs_library
@@ -251,13 +252,13 @@ def test_a_checkpointed_function_may_change(late):
 
 @pytest.mark.parametrize("is_checkpointed", [False, True])
 def test_activations_live_until_backward_unless_they_are_checkpointed(is_checkpointed, monkeypatch):
-    storages, plan_move = weakref.WeakSet(), ForwardProgram.plan_move
+    storages, plan_move = weakref.WeakSet(), Executable.plan_move
 
     def plan_noted_move(program, own, tensors):
         allocated = w.each(torch.Tensor.untyped_storage, w.list_of(*map(program.plan_holder, tensors)))
         return w.do(plan_move(program, own, tensors), w.call(storages.update, allocated))
 
-    monkeypatch.setattr(ForwardProgram, "plan_move", plan_noted_move)
+    monkeypatch.setattr(Executable, "plan_move", plan_noted_move)
     first, wide = nn.Linear(2, 2), nn.Sequential(nn.Linear(2, 500), nn.Tanh(), nn.Linear(500, 2))
     call = functools.partial(checkpoint, wide, use_reentrant=False) if is_checkpointed else wide
     losses = []

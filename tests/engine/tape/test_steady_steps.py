@@ -376,7 +376,7 @@ def test_tables_leave_the_counts_and_bits_that_python_does(way, count, monkeypat
                 own.grad_buffers,
                 own.statistics,
                 store.decisions,
-                store._arena,
+                *(arenas.forward for arenas in store._arenas.values()),
             )
             clocks = "charged_s", "first_s", "last_s"
             counts = [

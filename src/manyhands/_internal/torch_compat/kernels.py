@@ -1,6 +1,7 @@
 """Private kernels of torch, which replicas and the native engine call directly."""
 
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -24,6 +25,18 @@ def _find_foreach(method: str) -> Callable[..., None]:
 
 foreach_add_ = _find_foreach("add_")
 foreach_copy_ = _find_foreach("copy_")
+#: The same as an operator, which a program may contain.
+FOREACH_COPY: Any = find("ops.aten._foreach_copy_.default")
+
+
+def clone_all(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return copies of dense tensors. On a GPU that takes a few launches, and not one for each."""
+    if not tensors or tensors[0].is_cpu:
+        return list(map(Tensor.clone, tensors))
+    foreach_copy_(copies := list(map(torch.empty_like, tensors)), tensors)
+    return copies
+
+
 fused_sgd_: Callable[..., None] = find("_fused_sgd_", FUSED)
 fused_adam_: Callable[..., None] = find("_fused_adam_", FUSED)
 fused_adamw_: Callable[..., None] = find("_fused_adamw_", FUSED)

@@ -114,7 +114,7 @@ _OLD_VMAP_KEY = find_dispatch_key("VmapMode")  # batched gradients use it, and i
 )
 @contextlib.contextmanager
 def without_modes() -> Iterator[None]:
-    """Disable all enclosing modes, transforms, tracers, profilers, CPU autocast and hooks for saved tensors."""
+    """Disable all enclosing modes, transforms, tracers, profilers, autocast and hooks for saved tensors."""
     autograd: Any = torch._C._autograd
     trace = torch._C._get_tracing_state() if is_jit_tracing() else None
     if trace is not None:
@@ -127,6 +127,7 @@ def without_modes() -> Iterator[None]:
             without_dispatch_modes(),
             _without_transforms(),
             torch.autocast("cpu", enabled=False),
+            torch.autocast("cuda", enabled=False) if torch.is_autocast_enabled("cuda") else contextlib.nullcontext(),
             torch.inference_mode(False),
             torch._C._SetExcludeDispatchKeyGuard(_OLD_VMAP_KEY, True) if _OLD_VMAP_KEY else contextlib.nullcontext(),
             # C++ that calls an operator may have excluded these.

@@ -42,8 +42,15 @@ class _Wrapper(Tensor):
 
 
 @needs("_C._set_throw_on_mutable_data_ptr")
-def make_deferred_tensor(shape: Sequence[int], stride: Sequence[int], dtype: torch.dtype, *, error: str = "") -> Tensor:
-    """Return a plain CPU tensor without memory, whose operators go to the handler of `handle_deferred_operators`.
+def make_deferred_tensor(
+    shape: Sequence[int],
+    stride: Sequence[int],
+    dtype: torch.dtype,
+    *,
+    device: torch.device | str = "cpu",
+    error: str = "",
+) -> Tensor:
+    """Return a plain tensor without memory, whose operators go to the handler of `handle_deferred_operators`.
 
     With an ``error`` it requires gradients, and a backward pass through it raises that message.
     """
@@ -57,7 +64,7 @@ def make_deferred_tensor(shape: Sequence[int], stride: Sequence[int], dtype: tor
             shape,
             strides=stride,
             dtype=dtype,
-            device="cpu",
+            device=device,
             _extra_dispatch_keys=_DEFERRED_KEYS,
             storage_size=2**60,
         ).data

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from manyhands._internal.comparison import is_close
 from manyhands._internal.torch_times import TorchTime
-from manyhands.engine.operators.bindings.tensor_list import is_dense
+from manyhands.engine.operators.bindings.tensor_list import is_dense_anywhere
 from manyhands.engine.tape.defer.weights import has_concurrent_writers
 
 log = logging.getLogger(__name__)
@@ -70,7 +70,9 @@ class UpdateCheck:
         groups = optimizer.param_groups
         trained = [p for group in groups for p in group["params"] if p.grad is not None]
         self._sample = ElementSample(trained)
-        self._copies = {p: self._copy(p) for p in trained if not (p.is_shared() or has_concurrent_writers(p))}
+        self._copies = {
+            p: self._copy(p) for p in trained if not ((p.is_cpu and p.is_shared()) or has_concurrent_writers(p))
+        }
         self._twin = twin = object.__new__(type(optimizer))
         vars(twin).update(vars(optimizer), state=defaultdict(dict))
         twin.param_groups = [
@@ -78,7 +80,9 @@ class UpdateCheck:
         ]
         for p, copy in self._copies.items():
             copy.grad = self._copy(p.grad)
-            twin.state[copy] = {key: self._copy(x) for key, x in optimizer.state.get(p, {}).items() if is_dense(x)}
+            twin.state[copy] = {
+                key: self._copy(x) for key, x in optimizer.state.get(p, {}).items() if is_dense_anywhere(x)
+            }
 
     def _copy(self, x: Any) -> Tensor:
         return self._sample.select(x).clone()

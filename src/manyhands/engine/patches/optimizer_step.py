@@ -3,7 +3,7 @@
 The optimizer keeps its state, in torch's form, and each step reads the groups, gradients and state anew. So the user
 may change any of them at any time. Results are those of torch's default step on the CPU (`bindings.updates`), except
 that a large update's square roots are rounded correctly, as in its fused step: MKL's take as long as all the rest.
-Any other optimizer runs its own step, whose calls `python_update` may replay.
+Any other optimizer runs its own step, whose calls `python_update` may replay. On a GPU, see `fused_update`.
 """
 
 import contextlib
@@ -50,6 +50,7 @@ from manyhands.engine.operators.bindings.tensor_list import (
 )
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.patches.checks import CHECK_FACTOR, UpdateCheck
+from manyhands.engine.patches.fused_update import FUSED_CLASSES, FusedUpdateCall
 from manyhands.engine.patches.python_update.deferral import UpdateDeferral
 from manyhands.engine.patches.python_update.reach import find_unseen_code
 from manyhands.engine.patches.update_kernel import (
@@ -61,6 +62,8 @@ from manyhands.engine.patches.update_kernel import (
     UpdateKernelCall,
     require_dense,
 )
+from manyhands.engine.tape.backends import find_gpu
+from manyhands.engine.tape.backends.gpu import Gpu
 from manyhands.tasks.optim.update_rules import adagrad_, has_unknown_options
 
 #: The types of options with which torch computes in double precision. Tensors and ``np.float32`` round differently.
@@ -101,7 +104,7 @@ class NativeUpdate:
         self.torch_time = TorchTime()
         self._own_step = _find_own_step(optimizer)
         self._class_step = type(optimizer).step
-        self._call: UpdateKernelCall | None = None
+        self._call: UpdateKernelCall | FusedUpdateCall | None = None
         #: Given this object and the optimizer, takes a step like the last one; false if anything differs.
         self._table: Table | None = None
         self._options = b""
@@ -253,14 +256,22 @@ class NativeUpdate:
             raise UnsupportedUpdate("a function mode or dispatch mode of torch is active")
         if getattr(optimizer, "found_inf", None) is not None or getattr(optimizer, "grad_scale", None) is not None:
             raise UnsupportedUpdate("a GradScaler leaves the unscaling to the fused step")
+        gpu = _find_gpu(optimizer)
+        if gpu is not None and not (type(optimizer) in FUSED_CLASSES and gpu.is_on_default_stream()):
+            raise UnsupportedUpdate("it has no fused kernel, or runs on a stream of the script's")
         options = self._pack_options()
         try:
             layout, tensors = self._gather(optimizer.state)
         except KeyError:
+            if gpu is not None:
+                raise UnsupportedUpdate("torch creates the state") from None
             return self._update_with_new_state(options)
         call = self._call
         if call is None or layout != call.layout or not call.tensors.bind(tensors):
-            call = self._call = UpdateKernelCall(self._require_rule(), layout, tensors)
+            rule = self._require_rule()
+            call = self._call = (
+                FusedUpdateCall(gpu, layout, tensors) if gpu else UpdateKernelCall(rule, layout, tensors)
+            )
             self._table = None
         elif self._table is None:
             self._table = w.make_table("update", ["update", "optimizer"], w.all_of(*self._iter_rows(call)))
@@ -280,17 +291,21 @@ class NativeUpdate:
         if check is None:
             return
         if check.agrees(self._class_step):
+            if isinstance(self._call, FusedUpdateCall):
+                return
             check.measure(self._class_step, self.torch_time)
         else:
             self._rule = self._table = None
             self.reason = "the native update differs from torch's"
 
-    def _iter_rows(self, call: UpdateKernelCall) -> Iterator[WalkerRow]:
+    def _iter_rows(self, call: UpdateKernelCall | FusedUpdateCall) -> Iterator[WalkerRow]:
         """Yield the rows of a step without hooks. They keep nothing of the optimizer alive."""
         update, optimizer, groups, tensors = w.argument(0), w.argument(1), w.local("groups"), w.local("tensors")
         own_hooks = [w.get(optimizer, name) for name in STEP_HOOK_ATTRIBUTES]
         yield from (w.any_of(w.not_(x), w.call(self._idle_hooks.issuperset, x)) for x in GLOBAL_STEP_HOOK_TABLES)
         yield w.none_of(*own_hooks, w.call(is_profiling), plan_intercepted())
+        if isinstance(call, FusedUpdateCall):
+            yield w.call(call.gpu.is_on_default_stream)
         yield w.call(lt, w.fields(update, NativeUpdate).native_steps, w.fields(update, NativeUpdate)._unchecked_steps)
         yield w.is_(w.call(type, optimizer), type(self._optimizer))
         yield w.is_(w.fields(type(self._optimizer)).step, self._class_step)
@@ -454,10 +469,17 @@ def _find_obstacle(optimizer: Optimizer, *, replays: bool) -> str:
         return "its step has been replaced"
     if library.load() is None:
         return f"there is no native library: {library.explain_missing()}"
+    if _find_gpu(optimizer) is not None:
+        return "" if type(optimizer) in FUSED_CLASSES else f"{type(optimizer).__name__} has no fused kernel"
     if rule is None:
         unseen = find_unseen_code(optimizer, _find_own_step(optimizer))
         return unseen and f"{type(optimizer).__name__} is not replayed: it uses {unseen}"
     return "" if updates.is_usable(rule.apply) else "this build of torch rounds differently from the native update"
+
+
+def _find_gpu(optimizer: Optimizer) -> Gpu | None:
+    """Return the GPU of an optimizer's first parameter, if the engine serves that."""
+    return next((find_gpu(p.device) for group in optimizer.param_groups for p in group["params"]), None)
 
 
 def _find_own_step(optimizer: Optimizer) -> Any:

@@ -119,7 +119,7 @@ class UpdateKernelCall:
             for theta in range(start, start + count):
                 step, *state = (theta + (2 + present.index(key)) * count if key else ABSENT for key in keys)
                 parameter = tensors[theta]
-                _require_same_order(parameter, [tensors[i] for i in (theta + count, *state) if i != ABSENT])
+                require_same_order(parameter, [tensors[i] for i in (theta + count, *state) if i != ABSENT])
                 if step != ABSENT and tensors[step].numel() != 1:
                     raise UnsupportedUpdate("a step count is not a single number")
                 is_new = id(parameter) in new
@@ -148,7 +148,8 @@ def require_dense(tensors: Sequence[Any]) -> None:
         raise UnsupportedUpdate("a parameter, gradient or state is not a dense float32 tensor on the CPU")
 
 
-def _require_same_order(parameter: Tensor, others: Sequence[Tensor]) -> None:
+def require_same_order(parameter: Tensor, others: Sequence[Tensor]) -> None:
+    """Raise `UnsupportedUpdate` unless all have their elements in the order of the parameter's."""
     shape, strides = parameter.shape, parameter.stride()
     for other in others:
         if other.shape != shape or any(

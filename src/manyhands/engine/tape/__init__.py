@@ -6,6 +6,7 @@ Code outside `manyhands.engine` imports only the names of this module. Each fold
     policy      decides which steps are worth a program, and keeps the programs and their code
     replay      makes the program of a logged step or region, finishes later ones with it, and checks it against torch
     match       logs the calls of a step, and matches those of later steps against the log
+    backends    builds programs for one device: native kernels on the CPU, and CUDA graphs on a GPU
     defer       stands in for results, and watches inputs and parameters for edits, after which torch computes
     trace       records the operators that torch dispatches, with constant or symbolic sizes
     lower       turns each operator into instructions; one without a rule stays torch's

@@ -37,10 +37,13 @@ def plan_intercepted() -> WalkerRow:
 
 
 def is_dense(tensor: Any) -> bool:
-    """Return whether ``tensor`` is an ordinary float32 CPU tensor whose elements fill one block of memory, in any
-    order.
-    """
-    if not is_plain_type(type(tensor)) or tensor.dtype != torch.float32 or not tensor.is_cpu:
+    """Return whether ``tensor`` `is_dense_anywhere` and lies on the CPU."""
+    return is_dense_anywhere(tensor) and bool(tensor.is_cpu)
+
+
+def is_dense_anywhere(tensor: Any) -> bool:
+    """Return whether ``tensor`` is an ordinary float32 tensor whose elements fill one block of memory, in any order."""
+    if not is_plain_type(type(tensor)) or tensor.dtype != torch.float32:
         return False
     if tensor.layout != torch.strided or tensor.is_nested or not has_storage(tensor):
         return False

@@ -27,6 +27,9 @@ MAX_WAIT_S = 600.0
 class Arena:
     """Scratch memory for native programs. Its contents do not survive from one run to the next."""
 
+    #: `divide` begins each storage at a multiple of this.
+    alignment_B = CACHE_LINE_B
+
     def __init__(self) -> None:
         self._reserved: Any = b""  # the newest block
         self._blocks: list[Any] = []  # the usable part of each
@@ -57,7 +60,7 @@ class Arena:
 
     def divide(self, sizes_B: Sequence[int]) -> list[torch.UntypedStorage]:
         """Return storages of these sizes, one after the other from the start of the arena."""
-        starts_B = [0, *itertools.accumulate(-(-size_B // CACHE_LINE_B) * CACHE_LINE_B for size_B in sizes_B)]
+        starts_B = [0, *itertools.accumulate(size_B + -size_B % self.alignment_B for size_B in sizes_B)]
         self.reserve(starts_B[-1])
         return [self._storage[start_B : start_B + size_B] for start_B, size_B in zip(starts_B, sizes_B, strict=False)]
 
@@ -76,6 +79,9 @@ class Arena:
         self._reserved = block
         self._blocks.append(pages)
         self._storage = torch.frombuffer(pages, dtype=torch.uint8).untyped_storage()
+
+    def close(self) -> None:
+        """Note that its programs will not run again."""
 
     def note_run(self, size_B: int) -> None:
         """Count a finished run, and free what a far larger one has left if there has been none for a while."""

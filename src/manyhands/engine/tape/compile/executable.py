@@ -20,12 +20,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.draws import GENERATOR, call_operator, find_seeded_overload, fork_generator
+from manyhands._internal.draws import call_operator, find_seeded_overload, fork_generator
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engine.operators.bindings import kernels, library
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import Arena, Placement
+from manyhands.engine.tape.compile.program import Program, ShapeDependsOnValues
 from manyhands.engine.tape.ir import verifier
 from manyhands.engine.tape.ir.instructions import (
     Instruction,
@@ -36,19 +37,13 @@ from manyhands.engine.tape.ir.instructions import (
     View,
     flatten,
 )
-from manyhands.engine.tape.ir.printer import format_code
-from manyhands.engine.tape.ir.reasons import Cause, ConcurrentDraw, UnrecordableStep
+from manyhands.engine.tape.ir.reasons import Cause
 from manyhands.engine.tape.ir.sizes import Real, Size, find_last_symbol
 from manyhands.engine.tape.ir.switches import use_autocast
 from manyhands.engine.tape.ir.tables import compile_table, is_small_block, plan_block_copy
 
 #: The words of ``Head`` in ``runtime/program.cpp``.
 HEAD_WORDS = 3
-_FIRST_STATE = w.local("state")
-
-
-class ShapeDependsOnValues(UnrecordableStep):
-    """Raised when one of torch's operators returns another shape than the recorded one."""
 
 
 class _Table:
@@ -81,12 +76,9 @@ class _Table:
         return values
 
 
-class Executable:
-    """Instructions that run on ``threads`` threads, in parts that end at each `PauseInstruction`. Call `bind` first.
-
-    The caller says where the ``movable`` buffers lie, with `move`. Others without a storage are placed in the arena,
-    and the ``kept`` ones among those live until after the run. The last part can also run in stages, each of which ends
-    with one of the instructions ``stage_ends``.
+class Executable(Program):
+    """Native kernels that run on ``threads`` threads. Call `bind` first. Each stage of the last part but the final one
+    ends with one of the instructions ``stage_ends``.
     """
 
     def __init__(
@@ -99,28 +91,17 @@ class Executable:
         movable: Collection[ProgramBuffer] = (),
         stage_ends: Collection[Instruction] = (),
     ) -> None:
-        self.code = code
-        self.threads = threads
-        self.arena_B = 0
-        #: The present total of the buffers whose sizes depend on symbols.
-        self.varying_B = 0.0
-        #: The state of a generator, which the instructions draw from and advance.
-        self.generator_state = GENERATOR.get_state()
-        #: The values of the symbols.
-        self.sizes: list[int] = []
-        self.arena = arena
+        super().__init__(code, arena, threads)
         self._storage: Any = None  # of the arena
         self._placement = Placement(code, kept, excluded=set(movable))
         self._numbers = {buffer: number for number, buffer in enumerate([*self._placement.buffers, *movable])}
         self._addresses = np.zeros(len(self._numbers), np.int64)
         self._set_address = self._addresses.data.__setitem__
-        self._holders: dict[ProgramBuffer, Tensor] = {}
         self._table = _Table()
         self._size_indices = np.array([self._table.add(b.size_B) for b in self._placement.buffers], np.int64)
         varying = (b.size_B for b in self._numbers if isinstance(b.size_B, Size))
         self._varying_indices = np.array(list(map(self._table.add, varying)), np.int64)
         self._is_stale = True  # the words have old addresses
-        self._tensors: dict[object, Any] = {}  # of views and torch calls, until something moves
         self._getters: dict[Any, Callable[[Sequence[int]], Any]] = {}
         self._encoded = bytearray()
         # The position of each word that changes and its index in the table; for a pointer, also its buffer.
@@ -193,20 +174,6 @@ class Executable:
         is_bound = w.all_of(w.equal(own.sizes, sizes), w.not_(w.is_(own._storage, None)))
         return w.any_of(is_bound, w.call(Executable.bind, program, sizes))
 
-    def plan_holder(self, buffer: ProgramBuffer) -> WalkerRow:
-        """Return the row that gives the tensor at which a movable buffer begins."""
-        return w.item(self._holders, buffer)
-
-    def plan_release(self, buffers: Iterable[ProgramBuffer]) -> WalkerRow:
-        """Return the row that lets go of the memory of these movable buffers, which must have some."""
-        return w.do(w.call(self._tensors.clear), w.each(self._holders.pop, list(buffers)))
-
-    def release(self, buffers: Iterable[ProgramBuffer] | None = None) -> dict[ProgramBuffer, Tensor]:
-        """Let go of the memory of some movable buffers, by default all, and return it."""
-        self._tensors.clear()
-        holders = self._holders
-        return {b: holders.pop(b) for b in (list(holders) if buffers is None else buffers) if b in holders}
-
     def evaluate(self, x: Any) -> Any:
         """Return the present value of a size, or of nested tuples of sizes."""
         if not self.sizes:
@@ -232,7 +199,7 @@ class Executable:
     def plan_clone(self, program: Any, view: View) -> WalkerRow:
         """Return the row that gives a new tensor with the values of a view. ``program`` is this object."""
         if not is_small_block(view):
-            return w.call(Tensor.clone, w.call(Executable.to_tensor, program, view))
+            return super().plan_clone(program, view)
         return plan_block_copy(view, self.plan_address(view))
 
     def plan_address(self, view: View) -> Any:
@@ -242,10 +209,6 @@ class Executable:
         start = w.item(self._addresses.data, self._numbers[view.buffer])
         return w.call(operator.add, start, view.offset * view.dtype.itemsize) if view.offset else start
 
-    def to_bytes(self, buffer: ProgramBuffer) -> Tensor:
-        """Return a tensor over the present memory of a whole buffer."""
-        return self.to_tensor(View(buffer, 0, (buffer.size_B,), (1,), torch.uint8))
-
     def _locate(self, buffer: ProgramBuffer) -> tuple[Any, int]:
         if (number := self._numbers.get(buffer)) is None:
             return buffer.storage, 0
@@ -254,10 +217,7 @@ class Executable:
         x = self._holders[buffer]
         return x.untyped_storage(), int(x.storage_offset()) * x.element_size()
 
-    def run(self, part: int) -> None:
-        """Run one part, up to its next pause. Raises `IndexError` for a tensor index out of range, and whatever torch's
-        operators raise.
-        """
+    def _run_part(self, part: int) -> None:
         if self._is_stale:
             _load_relocation()(self)
         for runnable in self.parts[part]:
@@ -270,36 +230,7 @@ class Executable:
         for runnable in self.parts[-1][self._stage_bounds[stage] : self._stage_bounds[stage + 1]]:
             runnable(self)
 
-    def draw_from(self, state: Tensor | None) -> None:
-        """Let the next part draw from this state of a generator, if there is one."""
-        if state is not None:
-            ctypes.memmove(self.generator_state.data_ptr(), state.data_ptr(), state.nbytes)
-
-    def plan_generator_state(self) -> WalkerRow:
-        """Inside `plan_draws`, return the row that gives a copy of the state from which the next part draws."""
-        own = self.generator_state
-        is_first = w.same_bytes(w.call(Tensor.data_ptr, _FIRST_STATE), own.data_ptr(), own.nbytes)
-        return w.choose(is_first, _FIRST_STATE, w.call(Tensor.clone, own))
-
-    def plan_draws(self, run: WalkerRow) -> WalkerRow:
-        """Return the row that lets ``run`` draw from the global generator's present state, and then advances that.
-
-        If the row raises an error, such as `ConcurrentDraw`, it has left the generator alone.
-        """
-        own, size_B = self.generator_state.data_ptr(), self.generator_state.nbytes
-        before, present = w.call(Tensor.data_ptr, _FIRST_STATE), w.local("result")
-        advance = w.all_of(
-            w.let(present, w.call(GENERATOR.get_state)),
-            w.same_bytes(before, w.call(Tensor.data_ptr, present), size_B),
-            w.call(GENERATOR.set_state, self.generator_state),
-        )
-        has_not_drawn = w.same_bytes(before, own, size_B)
-        begin = w.let(_FIRST_STATE, w.call(GENERATOR.get_state)), w.copy(own, before, size_B)
-        return w.do(*begin, run, w.any_of(has_not_drawn, advance, w.call(_reject_draws)))
-
-    def plan_run(self, part: int, program: Any = None) -> WalkerRow:
-        """Return the row that does what `run` does. In this object's own tables, ``program`` has to give it."""
-        program = program or self
+    def _plan_part(self, part: int, program: Any) -> WalkerRow:
         runs = [w.call(runnable, program) for runnable in self.parts[part]]
         relocate = w.when(w.fields(program, Executable)._is_stale, w.call(_load_relocation(), program))
         return w.do(relocate, *runs) if runs else w.do()
@@ -404,10 +335,6 @@ def _load_relocation() -> Table:
     return w.make_table("relocate", ["program"], w.run(own._relocation_address, 1, 0), w.set_(own._is_stale, False))
 
 
-def _reject_draws() -> None:
-    raise ConcurrentDraw
-
-
 def _reject_index() -> None:
     raise IndexError("an index or a target is out of range")
 
@@ -457,13 +384,6 @@ class NativeProgram(Executable):
             spans = map(range, self._placement.starts_B, self._placement.starts_B + sizes_B.astype(int))
             verifier.check_placement(code, dict(zip(self._placement.buffers, spans, strict=True)), kept, self.arena_B)
 
-    def __str__(self) -> str:
-        return format_code(self.code)
-
-    def count_torch_calls(self) -> collections.Counter[str]:
-        """Count the operators that torch computes, by name."""
-        return count_torch_calls(self.code)
-
     def profile(self, rounds: int = 5) -> list[tuple[Instruction, float]]:
         """Run all instructions one by one; return the shortest time of each, in seconds."""
         code = [x for x in self.code if not isinstance(x, PauseInstruction)]
@@ -478,8 +398,3 @@ class NativeProgram(Executable):
             times[index] = min(times[index], time.perf_counter() - began)
         code = [replace(x, flops=self.evaluate(x.flops)) if isinstance(x, Kernel) else x for x in code]
         return list(zip(code, times, strict=True))
-
-
-def count_torch_calls(code: Sequence[Instruction]) -> collections.Counter[str]:
-    """Count the operators that torch computes, by name."""
-    return collections.Counter(operator_name(x.operator) for x in code if isinstance(x, TorchCall))

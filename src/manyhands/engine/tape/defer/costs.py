@@ -13,7 +13,7 @@ from torch import Tensor
 
 from manyhands.engine.operators.bindings import library
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript, iter_slots
-from manyhands.engine.tape.ir.deferrable import get_name
+from manyhands.engine.tape.ir.deferrable import GPU_ATTENTION, get_name
 from manyhands.engine.tape.ir.instructions import flatten
 
 #: What torch takes for an operator, for a byte of its results, and for an operation of a product or a convolution.
@@ -32,19 +32,24 @@ def measure_results_B(result: Any) -> int:
     return sum(x.numel() * x.element_size() for x in flatten(result) if isinstance(x, Tensor))
 
 
-def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[float, float]:
-    """Return the time that torch takes for an operator, and how much of that a program saves."""
-    name, time_s = get_name(operator), OPERATOR_S + BYTE_S * measure_results_B(result)
-    products = 0
+def count_products(name: str, args: Sequence[Any], result: Any) -> int:
+    """Return the multiplications of an operator that is a product, a convolution, a recurrent layer or attention."""
     if name in _PRODUCTS:
-        depth = args[_PRODUCTS[name]].shape[-1]
-        products = result.numel() * depth
-    elif name == "convolution":
-        products = (args[0] if args[6] else result).numel() * math.prod(args[1].shape[1:])
-    elif name == "mkldnn_rnn_layer":
-        products = math.prod(args[0].shape[:2]) * (args[1].numel() + args[2].numel())
-    elif name == "scaled_dot_product_flash_attention_for_cpu":
-        products = 2 * args[0].numel() * args[1].shape[2]
+        return int(result.numel() * args[_PRODUCTS[name]].shape[-1])
+    if name == "convolution":
+        return int((args[0] if args[6] else result).numel() * math.prod(args[1].shape[1:]))
+    if name in ("mkldnn_rnn_layer", "cudnn_rnn"):
+        weights = args[1] if name == "cudnn_rnn" else args[1:3]
+        return int(math.prod(args[0].shape[:-1]) * sum(x.numel() for x in weights))
+    is_attention = name == "scaled_dot_product_flash_attention_for_cpu" or name in GPU_ATTENTION
+    return int(2 * args[0].numel() * args[1].shape[2]) if is_attention else 0
+
+
+def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[float, float]:
+    """Return the time that torch takes for an operator on the CPU, and how much of that a program saves."""
+    name, time_s = get_name(operator), OPERATOR_S + BYTE_S * measure_results_B(result)
+    products = count_products(name, args, result)
+    depth = args[_PRODUCTS[name]].shape[-1] if name in _PRODUCTS else 0
     total_s = time_s + 2 * products * FLOP_S
     is_shared = (
         name in _PRODUCTS and _has_blas() and not library.uses_matrix_unit(result.shape[-2], result.shape[-1], depth)

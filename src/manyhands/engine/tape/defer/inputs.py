@@ -47,8 +47,13 @@ MAX_GAPPED_B = 2**15
 
 
 def is_plain_input(x: Any) -> bool:
-    """Return whether ``x`` is an ordinary dense tensor on the CPU. Those of inference mode count only inside it."""
-    is_dense = is_plain_type(type(x)) and x.is_cpu and x.layout is torch.strided and not x.is_nested
+    """Return whether ``x`` `is_plain_tensor` and lies on the CPU."""
+    return is_plain_tensor(x) and bool(x.is_cpu)
+
+
+def is_plain_tensor(x: Any) -> bool:
+    """Return whether ``x`` is an ordinary dense tensor. Those of inference mode count only inside it."""
+    is_dense = is_plain_type(type(x)) and x.layout is torch.strided and not x.is_nested
     if not is_dense or not has_storage(x) or x.is_conj() or x.is_neg() or is_zero_tensor(x) or is_deferred_tensor(x):
         return False
     return torch.is_inference_mode_enabled() or not x.is_inference()
@@ -69,7 +74,7 @@ def has_special_gradient(x: Tensor) -> bool:
     return any(get_hook_tables(x)) or x.retains_grad or (base is not None and base.requires_grad and x.is_leaf)
 
 
-class _Input:
+class StepInput:
     """One input slot. ``copy`` is the program's; ``initial`` has the values that it had when it was bound."""
 
     def __init__(self, x: Tensor, copy: Tensor, *, is_written: bool) -> None:
@@ -81,6 +86,7 @@ class _Input:
         self.place(x, copy)
 
     def place(self, x: Tensor, copy: Tensor) -> None:
+        """Take ``copy`` for tensors like ``x``."""
         self.copy = copy
         self.initial = TensorMetadata.of(x).allocate() if self.is_written else copy
         self.address, self.initial_address = copy.data_ptr(), self.initial.data_ptr()
@@ -93,6 +99,7 @@ class _Input:
         self.is_small = 0 < self.block_B <= MAX_SERIAL_COPY_B
 
     def copy_large(self, x: Tensor) -> None:
+        """Copy a tensor that is no small block."""
         for target in (self.copy, self.initial) if self.is_written else (self.copy,):
             if self.block_B:
                 memory.copy_bytes(target, x, self.block_B)
@@ -100,6 +107,7 @@ class _Input:
                 copy_values_(target, x.detach())
 
     def equals(self, x: Tensor) -> bool:
+        """Return whether a tensor has the bytes of the copy."""
         if self.block_B and not self.is_small and x.data_ptr() and memory.are_bytes_equal(self.copy, x, self.block_B):
             return True
         ours, theirs = self.copy.contiguous(), x.detach().contiguous()
@@ -110,8 +118,8 @@ def _plan_storage_id(x: WalkerRow) -> WalkerRow:
     return w.get(w.call(Tensor.untyped_storage, x), STORAGE_ID)
 
 
-class _InputTables(NamedTuple):
-    """What can be done with a bound `_Input` and its tensor. All inputs share these tables."""
+class InputTables(NamedTuple):
+    """What can be done with a bound `StepInput` and its tensor. All inputs share these tables."""
 
     copy_in: Table
     is_unchanged: Table
@@ -120,9 +128,9 @@ class _InputTables(NamedTuple):
 
 
 @functools.cache
-def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
+def _load_tables(version: Callable[[Tensor], int]) -> InputTables:
     entry, x = w.argument(0), w.argument(1)
-    own = w.fields(entry, _Input)
+    own = w.fields(entry, StepInput)
     address, source, size_B = own.address, own.source, own.block_B
     keep_initial = w.when(own.is_written, w.copy(own.initial_address, source, size_B))
     is_small = own.is_small
@@ -130,20 +138,21 @@ def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
     copy_in = w.do(
         w.set_(own.version, w.call(version, x)),
         w.set_(own.source, w.call(Tensor.data_ptr, x)),
-        w.choose(is_small, copy_small, w.call(_Input.copy_large, entry, x)),
+        w.choose(is_small, copy_small, w.call(StepInput.copy_large, entry, x)),
     )
     is_unchanged = w.all_of(
         w.equal(w.call(version, x), own.version),
         w.equal(w.call(Tensor.data_ptr, x), source),
-        w.any_of(w.all_of(is_small, w.same_bytes(address, source, size_B)), w.call(_Input.equals, entry, x)),
+        w.any_of(w.all_of(is_small, w.same_bytes(address, source, size_B)), w.call(StepInput.equals, entry, x)),
     )
     by_torch = w.call(copy_values_, w.fields(x, Tensor).data, own.copy)
     rows = copy_in, is_unchanged, w.choose(size_B, w.copy(source, address, size_B), by_torch)
-    tables = [*map(w.make_table, _InputTables._fields, [("input", "x")] * len(rows), rows), _plan_form_check()]
-    return _InputTables(*tables)
+    tables = [*map(w.make_table, InputTables._fields, [("input", "x")] * len(rows), rows), plan_form_check()]
+    return InputTables(*tables)
 
 
-def _plan_form_check() -> Table:
+def plan_form_check() -> Table:
+    """Return the table `InputTables.has_form`."""
     x, form, has_logged_form, has_kind = map(w.argument, range(4))
     layout = w.tuple_of(w.fields(x, Tensor).shape, w.call(Tensor.stride, x))
     fits = w.all_of(w.call(has_kind, x), w.equal(layout, w.item(form, slice(2))))
@@ -153,6 +162,11 @@ def _plan_form_check() -> Table:
 
 class StepInputs:
     """The inputs of one recorded step, at first the ``logged`` ones. Their copies lie in a shared arena."""
+
+    _entry_class = StepInput
+    _load_tables = staticmethod(_load_tables)
+    #: Whether `storages` has those of all bound tensors even if the step writes none.
+    tracks_storages = False
 
     def __init__(
         self,
@@ -168,10 +182,10 @@ class StepInputs:
         self._transcript = transcript
         self._computation = computation
         self._parameter_storages = parameter_storages
-        self._tables = _load_tables(self._version)
+        self._tables = self._load_tables(self._version)
         sizes_B = {number: size_B for number, x in logged.items() if (size_B := memory.measure_block_B(x))}
         storages = dict(zip(sizes_B, arena.divide(list(sizes_B.values())), strict=True))
-        self._inputs: dict[int, _Input] = {}
+        self._inputs: dict[int, StepInput] = {}
         self._has_form, self._has_kind = {}, {}
         #: What the inputs whose sizes change have to be in this step, and the slots whose copies have moved since.
         self.forms: dict[int, TensorMetadata] = {}
@@ -184,8 +198,8 @@ class StepInputs:
                 memory.view_storage(storages[number], x, 0) if number in storages else TensorMetadata.of(x).allocate()
             )
             x = x.detach() if number in transcript.gaining_history else x
-            self._inputs[number] = _Input(x, copy, is_written=number in transcript.written)
-            with torch.inference_mode(is_inference), use_autocast(self._autocasts.get(number)):
+            self._inputs[number] = self._entry_class(x, copy, is_written=number in transcript.written)
+            with torch.inference_mode(is_inference), use_autocast(self._autocasts.get(number), self._transcript.device):
                 self._has_form[number] = make_layout_check([x])
                 self._has_kind[number] = make_kind_check(x)
         #: The tensors from which the program reads.
@@ -205,7 +219,7 @@ class StepInputs:
 
     def has_form(self, number: int, x: Tensor) -> bool:
         """Return whether ``x`` has the type and layout that a slot takes in this step."""
-        with use_autocast(self._autocasts.get(number)):
+        with use_autocast(self._autocasts.get(number), self._transcript.device):
             return bool(
                 self._tables.has_form(x, self.forms.get(number), self._has_form[number], self._has_kind[number])
             )
@@ -243,14 +257,14 @@ class StepInputs:
         entry = self._inputs[number]
         rows = []
         if is_resized:
-            has_size = w.is_(w.call(self.forms.get, number), w.fields(entry, _Input).form)
+            has_size = w.is_(w.call(self.forms.get, number), w.fields(entry, StepInput).form)
             rows.append(w.any_of(has_size, w.call(self._resize, number, x)))
         rows += (
             w.put(self.bound, number, x),
             w.call(self.ids.add, w.call(id, x)),
             w.call(self._tables.copy_in, entry, x),
         )
-        if self._transcript.written:
+        if self._transcript.written or self.tracks_storages:
             rows.append(w.call(self.storages.add, _plan_storage_id(x)))
         if entry.is_written:
             rows.append(w.call(self.written_storages.add, _plan_storage_id(x)))
@@ -262,6 +276,7 @@ class StepInputs:
             self._binders[number] = w.make_table("bind", ["x"], self.plan_bind(number, w.argument(0)))
         self._resize(number, x)
         self._binders[number](x)
+        self.flush()
         if initial is not None and self._inputs[number].is_written:
             copy_values_(self.initial[number], initial)
 
@@ -293,12 +308,26 @@ class StepInputs:
         """Yield the rows that apply a call's changes of inputs, once computed, to the user's tensors."""
         for number in self._transcript.written.intersection(call.writes):
             entry, x = self._inputs[number], w.item(self.bound, number)
-            yield w.call(self._tables.copy_back, entry, x)
+            yield from self._plan_copy_back(number, x)
             if number in call.increments:
                 yield w.call(increment_versions, w.list_of(x))
-                yield w.set_(w.fields(entry, _Input).version, w.call(self._version, x))
+                yield w.set_(w.fields(entry, StepInput).version, w.call(self._version, x))
         for number in call.gives_history:
             yield w.call(self.defer_history, number)
+
+    def _plan_copy_back(self, number: int, x: WalkerRow) -> Iterator[WalkerRow]:
+        yield w.call(self._tables.copy_back, self._inputs[number], x)
+
+    def plan_before_run(self) -> WalkerRow | None:
+        """Return the row that does what `flush` does, if copies can be put off."""
+        return None
+
+    def plan_after_forward(self) -> WalkerRow | None:
+        """Return the row that applies the changes which `plan_commit` has put off, if there can be any."""
+        return None
+
+    def flush(self) -> None:
+        """Complete the copies of all inputs that are bound."""
 
     def copy_back(self) -> None:
         """Copy the program's values to the bound inputs that it writes."""
@@ -315,6 +344,7 @@ class StepInputs:
 
     def rewind(self) -> None:
         """Undo the program's changes of its copies."""
+        self.flush()
         for number in self._transcript.written & self.bound.keys():
             copy_values_(self.copies[number], self.initial[number])
 
@@ -325,6 +355,7 @@ class StepInputs:
 
     def take_over(self, other: StepInputs) -> None:
         """Bind the inputs of another recording of the step in progress."""
+        other.flush()
         for number, x in other.bound.items():
             self.bind(number, x, other.initial[number])
         self.pending |= other.pending
@@ -335,6 +366,7 @@ class StepInputs:
 
         Yield the edits that others have made, by slot. These hold afterwards.
         """
+        self.flush()
         increments = collections.Counter(number for call in calls for number in call.increments)
         edits = {}
         edited_values = []
@@ -360,6 +392,7 @@ class StepInputs:
 
     def plan_reset(self) -> WalkerRow:
         """Return the row that releases this step's tensors."""
-        of_writes = (self.pending, self.storages, self.written_storages) if self._transcript.written else ()
+        has_storages = self._transcript.written or self.tracks_storages
+        of_writes = (self.pending, self.storages, self.written_storages) if has_storages else ()
         containers: list[Any] = [self.bound, self.ids, *of_writes]
         return w.do(*(w.call(x.clear) for x in containers))

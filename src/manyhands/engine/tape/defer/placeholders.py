@@ -1,6 +1,6 @@
 """The tensors that deferred calls return, which compute themselves for any caller on any thread.
 
-A placeholder is a plain CPU tensor without memory. Torch's dispatcher hands us every operator on one, before autograd
+A placeholder is a plain tensor without memory. Torch's dispatcher hands us every operator on one, before autograd
 sees it: from TorchScript, `torch.func`, an extension or another thread. Torch then computes the deferred calls, each
 placeholder turns into its result, and the operator runs on those.
 """
@@ -84,7 +84,8 @@ def make_placeholder(form: TensorMetadata, computation: Computation) -> Tensor:
     """Return a new placeholder."""
     with _registration_lock:
         handle_deferred_operators(_run_operator)
-    x = make_deferred_tensor(form.shape, form.stride, form.dtype, error=NO_HISTORY if form.requires_grad else "")
+    error = NO_HISTORY if form.requires_grad else ""
+    x = make_deferred_tensor(form.shape, form.stride, form.dtype, device=form.device, error=error)
     _set_source(x.untyped_storage(), computation)
     return x
 

@@ -36,7 +36,7 @@ class EarlierValues(EagerDispatchMode):
         self._storages: dict[int, torch.UntypedStorage] = {}
         for x, earlier, _ in edits:
             if storage_id(x) not in self._storages:  # only the pages that are written take memory
-                self._storages[storage_id(x)] = torch.UntypedStorage(x.untyped_storage().nbytes())  # type: ignore[no-untyped-call]
+                self._storages[storage_id(x)] = torch.UntypedStorage(x.untyped_storage().nbytes(), device=x.device)  # type: ignore[no-untyped-call]
             copy_values_(self._substitute(x), x.detach() if earlier is None else earlier)
 
     def _substitute(self, x: Tensor) -> Tensor:

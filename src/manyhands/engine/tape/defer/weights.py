@@ -108,6 +108,11 @@ def is_exposed(parameter: Tensor, list_files: Callable[[], list[FileMapping]]) -
     return _find_exposures([parameter], list_files)[0].includes(parameter.data_ptr(), measure_span_B(parameter))
 
 
+def is_exported(x: Tensor) -> bool:
+    """Return whether another library has the memory of a tensor on a GPU, because it has given or taken that."""
+    return _find_exposures([x], list)[0].is_permanent
+
+
 def find_costly_copy(transcript: Transcript, list_files: Callable[[], list[FileMapping]]) -> int | None:
     """Return the slot of the largest exposed parameter, if watching all of them takes more than a program gains."""
     parameters = {n: transcript.slots[n].value for n in transcript.find_slots(SlotRole.PARAMETER)}
@@ -131,14 +136,14 @@ def _find_exposures(parameters: Iterable[Tensor], list_files: Callable[[], list[
             _exposures[storage] = _Exposure(
                 not (storage.resizable() or any(address in x.addresses for x in list_files()))
             )
-        if storage.is_shared():
+        if storage.is_shared() and storage.device.type == "cpu":
             _exposures[storage].make_permanent()
     return [_exposures[storage] for storage in storages]
 
 
 def _get_layout(x: Tensor) -> object:
     """Return what a program assumes of a parameter at any address; FSDP frees one by resizing its storage."""
-    return x.shape, x.stride(), x.dtype, x.is_cpu, x.untyped_storage().nbytes() > 0
+    return x.shape, x.stride(), x.dtype, x.device, x.untyped_storage().nbytes() > 0
 
 
 class StepWeights:
@@ -166,11 +171,11 @@ class StepWeights:
         self._versions: list[int] | None = None  # since the step began
         #: For each call, the `memory` table of the parameters on which it depends.
         self.tables: list[bytes] = []
-        #: Whether the parameters exposed since the recording cost enough that the step should be logged again.
-        self.are_costly = False
+        #: Whether the step should be logged again, as when parameters have been exposed that cost much to watch.
+        self.are_outdated = False
         #: Whether the program may read them after any later pause. It is set before the first step.
         self.are_read_late = False
-        with torch.inference_mode(is_inference), use_autocast(transcript.calls[0].autocast):
+        with torch.inference_mode(is_inference), use_autocast(transcript.calls[0].autocast, transcript.device):
             self._has_layouts = make_layout_check(self.parameters)
         self._watched_list = list(self._watched.values())
         self._has_addresses = w.yields(Tensor.data_ptr, self.parameters, self._addresses)
@@ -247,7 +252,7 @@ class StepWeights:
                 span_B if span_B <= MAX_COPIED_B or exposure.includes(parameter.data_ptr(), span_B) else SAMPLE_B
             )
         if sum(sizes_B) > sum(copy.nbytes() for copy in self._copies.values()) + FREE_INPUTS_B:
-            self.are_costly = find_costly_copy(self._transcript, list_file_mappings) is not None
+            self.are_outdated = find_costly_copy(self._transcript, list_file_mappings) is not None
         self._copies = dict(zip(self._watched, self._arena.divide(sizes_B), strict=True))
         blocks = {
             number: memory.encode_block(self._watched[number].data_ptr(), copy.data_ptr(), copy.nbytes())

@@ -12,6 +12,7 @@ from torch.nn import functional as F
 from manyhands._internal.call_stack import FRAMEWORKS, get_owner
 from manyhands._internal.torch_compat.tensors import has_storage
 from manyhands.engine.tape.ir.calls import SlotRole
+from manyhands.engine.tape.match.arguments import is_arithmetic
 from manyhands.engine.tape.match.tape import Tape
 
 #: From this many elements on, arithmetic on a model's input gains more in a program than its input costs there.
@@ -67,7 +68,9 @@ def has_other_float(tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[
     if call.func != func or len(given) != len(call.arguments) or tuple(kwargs) != call.keywords:
         return False
     slots = ((tape.transcript.slots[n], x) for n, x in zip(call.arguments, given, strict=True) if type(n) is int)
+    # On a GPU, the numbers of arithmetic are constants until they change, and so may integers be.
+    kinds = (float, int) if not tape.backend.is_host and is_arithmetic(func) else float
     return any(
-        slot.role is SlotRole.CONSTANT and isinstance(x, float) and isinstance(slot.value, float) and x != slot.value
+        slot.role is SlotRole.CONSTANT and isinstance(x, kinds) and isinstance(slot.value, kinds) and x != slot.value
         for slot, x in slots
     )

@@ -10,6 +10,7 @@ from torch.autograd.function import BackwardCFunction
 from manyhands._internal.call_watch import count_active_modes, get_function_name
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat.contexts import without_saved_tensors_hooks
+from manyhands.engine.tape.backends.graph_program import OUT_OF_MEMORY
 from manyhands.engine.tape.defer import recovery, surroundings
 from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
 from manyhands.engine.tape.defer.costs import BYTE_S, OPERATOR_S, TRANSITION_S
@@ -37,7 +38,7 @@ from manyhands.engine.tape.ir.calls import (
 )
 from manyhands.engine.tape.ir.functions import CUSTOM_FUNCTION, PureFunction
 from manyhands.engine.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason, UnrecordableStep, match_step_errors
-from manyhands.engine.tape.match.arguments import takes_tensors
+from manyhands.engine.tape.match.arguments import is_arithmetic, takes_tensors
 from manyhands.engine.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engine.tape.match.tape import MISS, Tape
 from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL
@@ -146,7 +147,7 @@ def _note_other_float(step: FollowedStep, func: Any) -> None:
     assert start is not None
     if replay is None or not step.may_learn_cuts:
         return
-    if func not in start.changing and takes_tensors(func):
+    if func not in start.changing and (takes_tensors(func) or (is_arithmetic(func) and not start.backend.is_host)):
         start.changing.add(func)
     elif step.store.count_outdated(start, replay):
         step.learn_cut(replay.tape.position, func, Reason(f"a number that {get_function_name(func)} takes changes"))
@@ -393,8 +394,12 @@ def _record(step: FollowedStep, ending: Any, args: Sequence[Tensor]) -> None:
     # Another thread may have built on the graph of a logged region, where no mode sees it. So that graph stays.
     takes_over = ending is END_OF_STEP or not (start.is_training and store.policy.adapts)
     with recovery.leave_surroundings():
-        arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
-        tape = Tape(log, arena, store.weight_arena, step.computation, takes_over=takes_over)
+        arenas = store.get_arenas(log.backend)
+        arena = arenas.inputs if ending is END_OF_STEP else arenas.region_inputs
+        try:
+            tape = Tape(log, arena, arenas.weights, step.computation, takes_over=takes_over)
+        except torch.OutOfMemoryError:  # for the copies of its inputs, before any result was replaced
+            return step.abandon(OUT_OF_MEMORY)
     del log
     if takes_over:
         step.move(RECORDING_TAPE, start, tape)

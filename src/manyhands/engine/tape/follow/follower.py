@@ -34,7 +34,7 @@ from manyhands.engine.tape.follow.side_calls import run_inner_pass
 from manyhands.engine.tape.follow.steady import STEP, STORE, Opening
 from manyhands.engine.tape.follow.step import CLOSED, FollowedStep, Scope, remove_finished_modes
 from manyhands.engine.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
-from manyhands.engine.tape.ir.switches import find_caching_block, read_autocast
+from manyhands.engine.tape.ir.switches import find_caching_block, is_casting
 from manyhands.engine.tape.match.log import find_kind_obstacle
 from manyhands.engine.tape.match.subclasses import SUBCLASS
 from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL, Backoff
@@ -249,7 +249,7 @@ class Follower:
         elif step.reason:
             if function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
-            if step.is_unprofitable:  # so the wrappers of its layers would only cost
+            if step.has_idle_wrappers:
                 replaying_threads.add(step.thread_id)
         elif is_profiling() and (obstacle := surroundings.find_obstacle()):
             self.leave_to_torch(obstacle)
@@ -261,7 +261,7 @@ class Follower:
         if not _load_start_check()(context):
             remove_finished_modes()
             step.prepare(_find_obstacle(context), None, site)
-        elif (self._has_lasting_autocast and read_autocast()) or 0 < self._open_block == find_caching_block():
+        elif (self._has_lasting_autocast and is_casting()) or 0 < self._open_block == find_caching_block():
             step.prepare(surroundings.BACKWARD_IN_AUTOCAST, None, site)
         else:
             step.prepare(None, batch, site)
@@ -492,7 +492,7 @@ class Follower:
         log = self.step and self.step.log
         has_casts = self._open_block or self.store.has_autocast or (log and log.transcript.has_autocast)
         self._open_block = find_caching_block() if has_casts else 0
-        self._has_lasting_autocast = torch.is_autocast_enabled("cpu")
+        self._has_lasting_autocast = is_casting()
         return self._has_lasting_autocast
 
     def run_inner_pass(self, loss: Tensor) -> bool:

@@ -70,6 +70,7 @@ from manyhands.engine.tape.policy.step_extent import IdleCalls
 from manyhands.engine.tape.replay.gradients import ParameterHooks
 
 BACKWARD_HOOK = Reason("a module has a backward hook", Cause.HOOK)
+STREAM_WORK = Reason("the step records a CUDA event or launches a graph of its own", Cause.CALL)
 
 _PLAIN_ARGUMENTS = frozenset({Tensor, nn.Parameter, type(None)})
 _DATA: Any = Tensor.data
@@ -211,6 +212,9 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
         (torch.inference_mode, "__exit__", _wrap_inference_exit),
         (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         (*COMPILED_CALL_ENTRY, _wrap_compiled_call),
+        (Tensor, "__cuda_array_interface__", _wrap_array_interface),
+        (torch.cuda.Event, "record", _wrap_stream_work),
+        (torch.cuda.CUDAGraph, "replay", _wrap_stream_work),
         *data_parallel.list_patches(lambda: followers.get(threading.get_ident())),
         (*find_checkpoint_entry(), _wrap_checkpoint),
         *((owner, name, _wrap_trace) for owner, name in JIT_TRACE_ENTRIES),
@@ -397,7 +401,7 @@ def _wrap_type_check(original: Callable[..., bool]) -> Callable[..., bool]:
     def check(kind: type, x: Any) -> bool:
         if isinstance(x, Tensor) and not torch.compiler.is_compiling() and is_deferred_tensor(x):
             with without_function_modes(), without_dispatch_modes():
-                x = torch.empty(0, dtype=x.dtype, device="cpu")
+                x = torch.empty(0, dtype=x.dtype, device=x.device)
         return original(kind, x)
 
     return check
@@ -486,6 +490,29 @@ def _wrap_numpy(original: Callable[..., Any]) -> Callable[..., Any]:
         with without_function_modes():
             weights.note_array(array)
         return array
+
+    return wrapper
+
+
+def _wrap_array_interface(original: Any) -> property:
+    def describe(x: Tensor) -> Any:
+        description = original.__get__(x)
+        with without_function_modes():
+            weights.note_export(x)
+        return description
+
+    return property(describe)
+
+
+def _wrap_stream_work(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap what takes its place in a stream without a torch call. The calls before it must have been launched."""
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        follower = None if torch.compiler.is_compiling() else followers.get(threading.get_ident())
+        if follower is not None and follower.has_calls:
+            follower.cut(STREAM_WORK)
+        return original(*args, **kwargs)
 
     return wrapper
 

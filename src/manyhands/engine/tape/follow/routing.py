@@ -26,8 +26,9 @@ from manyhands._internal.torch_compat.modes import (
 from manyhands._internal.torch_compat.tensors import IDENTITY_ATTRIBUTES, list_sparse_entries
 from manyhands.engine.operators.bindings import kernels
 from manyhands.engine.operators.half_precision import is_widened
+from manyhands.engine.tape.backends import choose_backend
 from manyhands.engine.tape.defer.costs import TRANSITION_S
-from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, is_plain_input
+from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, is_plain_tensor
 from manyhands.engine.tape.defer.placeholders import resolve
 from manyhands.engine.tape.follow import boundaries, interception, rewrites, side_calls
 from manyhands.engine.tape.follow.endings import cut_region, deviate, run_logged
@@ -119,7 +120,7 @@ def __torch_function__(step: FollowedStep, func: Any, types: Any, args: Any = ()
         remove_finished_modes()
         if step.reason and dispatch_mode_count():  # under which torch finds no handler for placeholders
             args, kwargs = resolve(args), kwargs and {name: resolve(x) for name, x in kwargs.items()}
-    elif step.state is CLOSED and func in dispatch.RULES and step.may_learn_cuts and not step.reason:
+    elif step.state is CLOSED and func in dispatch.RULES and step.may_learn_cuts and step.is_native and not step.reason:
         result = _compute_alone(step, func, args, kwargs or {})
     return step.pass_on(func, args, kwargs or {}) if result is MISS else result
 
@@ -134,6 +135,8 @@ def _rewrite(step: FollowedStep, func: Any, types: Any, args: Sequence[Any]) -> 
     if func in rewrites.INDEXING:
         if type(args[1]) in (int, slice) or not PLAIN_TYPES.issuperset(types):
             return MISS
+        if not step.is_native:
+            return MISS
         if "numpy_indices" not in disabled and (index := rewrites.convert_index(args[1])) is not None:
             return step.__torch_function__(func, types, (args[0], index, *args[2:]))
         place = rewrites.find_mask(args) if step.may_learn_cuts and step.first is not None else None
@@ -146,7 +149,7 @@ def _rewrite(step: FollowedStep, func: Any, types: Any, args: Sequence[Any]) -> 
         return NotImplemented if args[1] is None and PLAIN_TYPES.issuperset(types) else MISS
     if func is _as_tensor:  # another mode may name a device
         return args[0] if len(args) == 1 and type(args[0]) is Tensor and not function_mode_count() else MISS
-    if not (step.may_learn_cuts and rewrites.is_small_sparse_product(args)) or read_autocast():
+    if not (step.may_learn_cuts and step.is_native and rewrites.is_small_sparse_product(args)) or read_autocast():
         return MISS
     if args[1] is not step.product and (step.state is CLOSED or not step.has_part_in(args[1:])):
         return MISS
@@ -394,7 +397,11 @@ def _is_passive(func: Any) -> bool:
 
 def _can_begin_weightless(func: Any, tensors: Sequence[Tensor]) -> bool:
     """Return whether a call computes new values from ordinary tensors of a type that has kernels."""
-    if has_side_effect(func, {}) or get_function_name(func) in _READING or not all(map(is_plain_input, tensors)):
+    if has_side_effect(func, {}) or get_function_name(func) in _READING or not all(map(is_plain_tensor, tensors)):
+        return False
+    if not (backend := choose_backend(tensors)).is_host:
+        return all(x.device == backend.device for x in tensors)
+    if not all(x.is_cpu for x in tensors):
         return False
     dtypes = {torch.float32 if is_widened(x.dtype) else x.dtype for x in tensors if x.is_floating_point()}
     return dtypes == {torch.float32}

@@ -31,10 +31,12 @@ from manyhands._internal.torch_compat.modes import (
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
 from manyhands._internal.torch_compat.tensors import has_storage, storage_id
 from manyhands.engine.operators.bindings import kernels
-from manyhands.engine.tape.compile.executable import ShapeDependsOnValues
+from manyhands.engine.tape.backends import choose_backend
+from manyhands.engine.tape.compile.program import ShapeDependsOnValues
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engine.tape.defer.costs import LOG_S
+from manyhands.engine.tape.defer.device_tensors import DeviceInputs
 from manyhands.engine.tape.defer.placeholders import Computation
 from manyhands.engine.tape.follow import boundaries, interception
 from manyhands.engine.tape.ir.calls import CallEffect
@@ -218,15 +220,28 @@ class FollowedStep(interception.StepMode):
             self.scope is not Scope.CHECKPOINT and self.store.policy.adapts and "side_calls" not in self.store.disabled
         )
 
+    @property
+    def is_native(self) -> bool:
+        """Whether it may use the rewrites that serve the native kernels."""
+        return self.first is None or self.first.backend.is_native
+
     def takes_packed(self, data: Tensor) -> bool:
         """Return whether the rewrites of packed sequences may take a call on this tensor."""
         is_allowed = self.may_learn_cuts and "packed_sequences" not in self.store.disabled
-        return is_allowed and not read_autocast() and self.has_result(data)
+        return is_allowed and self.is_native and not read_autocast() and self.has_result(data)
 
     @property
     def is_unprofitable(self) -> bool:
         """Whether torch computes it, and its layers are too small for native kernels of their own."""
-        return self.reason in (TOO_DIVIDED, TOO_SMALL) or bool(self.reason and self.first and self.first.is_light)
+        if (reason := self.reason) is None:
+            return False
+        is_light = self.first is not None and self.first.is_light
+        return reason in (TOO_DIVIDED, TOO_SMALL) or reason.cause is Cause.FULL_DEVICE or is_light
+
+    @property
+    def has_idle_wrappers(self) -> bool:
+        """Whether torch computes it, and the wrappers of its layers would only cost."""
+        return self.is_unprofitable or bool(self.reason and self.first and not self.first.backend.is_native)
 
     def has_result(self, x: Tensor) -> bool:
         """Return whether the open region computes a tensor."""
@@ -272,7 +287,10 @@ class FollowedStep(interception.StepMode):
     def pass_on(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Let torch compute a call that is no part of the step."""
         began_s = perf_counter()
-        result = func(*args, **kwargs)
+        if self.tape is not None and type(inputs := self.tape.inputs) is DeviceInputs:
+            result = inputs.watch_call(func, args, kwargs)
+        else:
+            result = func(*args, **kwargs)
         self.passed_s += perf_counter() - began_s
         return result
 
@@ -299,10 +317,10 @@ class FollowedStep(interception.StepMode):
         )
         self.move(OPENING, start)
         self.is_after_cut, start.is_weightless = False, is_weightless and self.first is not None
-        start.is_in_loop = self.is_in_loop
+        start.is_in_loop, start.backend = self.is_in_loop, choose_backend(tensors)
         if self.first is None:
             self._note_first(start)
-        if self.scope is _CALL or self.may_learn_cuts:
+        if self.scope is _CALL or self.may_learn_cuts or not start.backend.is_native:
             start.size = sum(map(Tensor.numel, tensors))
         if start is self.first and store.decisions.is_too_slow(start):
             self.move(CLOSED)
@@ -311,6 +329,8 @@ class FollowedStep(interception.StepMode):
             self.move(CLOSED)
             self.passed, self.cause = start.parameters, self.cause or reason
             self.passed_calls += 1
+            if reason.cause is Cause.FULL_DEVICE:
+                self.give_up(reason)
         elif not start.skips and (replay := store.find_replay(start)):
             self.begin_replay(start, replay)
         elif reason := start.cuts.get((0, func)):
@@ -324,7 +344,7 @@ class FollowedStep(interception.StepMode):
             self.pass_region(NEVER if store.decisions.mode is RecordingMode.NEVER else start.reason or RARE)
 
     def _open_log(self, start: StepStartRecord, context: surroundings.Surroundings) -> CallLog:
-        log = CallLog(context)
+        log = CallLog(context, start.backend)
         log.changing = start.changing
         return log
 
@@ -392,8 +412,8 @@ class FollowedStep(interception.StepMode):
         self.casts.fill()
         self.cause = self.cause or reason
         self.store.statistics.note_place(reason)
-        if reason == TOO_SMALL:
-            start.small_sizes[start.size] = self.cause
+        if reason == TOO_SMALL or reason.cause is Cause.FULL_DEVICE:
+            start.small_sizes[start.size] = self.cause if reason == TOO_SMALL else reason
         counted = (self.cause if reason == TOO_SMALL else reason) if counts else None
         self.store.decisions.count_torch(start, counted, waste)
         if not self.has_regions:

@@ -21,6 +21,7 @@ from manyhands._internal.torch_compat.tensors import make_layout_check
 from manyhands._internal.torch_times import TorchTime
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.tape.backends import choose_backend
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.executable import Executable
 from manyhands.engine.tape.defer import surroundings
@@ -58,6 +59,7 @@ def skip_stock_python(follower: Follower, module: nn.Module) -> contextlib.ExitS
     """Let tables take the calls of ``module`` until the result is closed; return None if it is of another kind."""
     parameters = list(module.parameters()) if is_stock_sequence(module) else []
     is_plain = all(is_parameter_type(type(p)) and is_plain_input(p) and p.dtype is torch.float32 for p in parameters)
+    is_plain &= choose_backend(parameters).is_native
     if not is_plain or not 0 < sum(p.nbytes for p in parameters) <= MAX_PARAMETERS_B:
         return None
     return add_shortcut(module, _StockCalls(follower, module).call)

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from manyhands._internal.draws import repeat_draws
 from manyhands.engine.operators.half_precision import HALF_DTYPES
+from manyhands.engine.tape.ir.switches import CPU as CPU
 from manyhands.engine.tape.ir.switches import use_autocast, use_switches
 
 #: The function of a transcript's last call: ``loss.backward()``, or the end of a region or of a checkpointed function.
@@ -57,15 +58,16 @@ class TensorMetadata(NamedTuple):
     dtype: torch.dtype
     requires_grad: bool
     is_leaf: bool
+    device: torch.device = CPU
 
     @staticmethod
     def of(x: Tensor) -> TensorMetadata:
         """Return the metadata of ``x``."""
-        return TensorMetadata(x.shape, x.stride(), x.dtype, x.requires_grad, x.is_leaf)
+        return TensorMetadata(x.shape, x.stride(), x.dtype, x.requires_grad, x.is_leaf, x.device)
 
     def allocate(self) -> Tensor:
         """Return an uninitialized tensor without gradients."""
-        return torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device="cpu")
+        return torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device=self.device)
 
 
 class Slot(NamedTuple):
@@ -106,11 +108,13 @@ class TranscriptCall(NamedTuple):
     #: The `costs.estimate_operator` of each of its operators that is no view.
     estimates: tuple[tuple[float, float], ...] = ()
     #: The result of `read_switches` when it was made.
-    switches: tuple[bool, ...] = ()
+    switches: tuple[Any, ...] = ()
     #: Whether torch leaves its result uninitialized.
     allocates: bool = False
     #: The result of `read_autocast` when it was made.
     autocast: torch.dtype | None = None
+    #: The device whose switches and autocast those are.
+    device: torch.device = CPU
 
     @property
     def computes(self) -> bool:
@@ -136,11 +140,11 @@ class TranscriptCall(NamedTuple):
 
     def restore_settings(self, *, may_cache: bool = False) -> contextlib.AbstractContextManager[Any]:
         """Restore its gradient mode, autocast and switches, until the end of the returned context."""
-        if not (self.switches or self.autocast or torch.is_autocast_enabled("cpu")):
+        if not (self.switches or self.autocast or torch.is_autocast_enabled(self.device.type)):
             return torch.set_grad_enabled(self.has_grad)
         stack = contextlib.ExitStack()
-        stack.enter_context(use_autocast(self.autocast, may_cache=may_cache))
-        stack.enter_context(use_switches(self.func, self.switches))
+        stack.enter_context(use_autocast(self.autocast, self.device, may_cache=may_cache))
+        stack.enter_context(use_switches(self.func, self.switches, self.device))
         stack.enter_context(torch.set_grad_enabled(self.has_grad))
         return stack
 
@@ -171,6 +175,14 @@ class Transcript:
     gaining_history: set[int] = field(default_factory=set)
     #: The results that Python still holds at the end.
     kept: set[int] = field(default_factory=set)
+    device: torch.device = CPU
+    #: On a GPU: the inputs that are BatchNorm's running statistics; by call, how far it advances the generator; and
+    #: by call, the state from which cuDNN draws a recurrent layer's dropout.
+    statistics: set[int] = field(default_factory=set)
+    advances: dict[int, int] = field(default_factory=dict)
+    dropout_states: dict[int, Tensor] = field(default_factory=dict)
+    #: The parameters that have to stay in the storage that they share, as those of cuDNN's recurrent layers.
+    packed: set[int] = field(default_factory=set)
 
     def find_slots(self, role: SlotRole) -> list[int]:
         """Return the numbers of the slots with this role."""
@@ -218,7 +230,7 @@ class Transcript:
     def play(
         self,
         values: dict[int, Any],
-        states: dict[int, Tensor],
+        states: Mapping[int, Any],
         kept: Collection[int],
         after_call: Callable[[int], None] = lambda _: None,
         *,

@@ -99,6 +99,24 @@ IMMEDIATE = frozenset({
     "take", "triangular_solve", "uniform", "unique2", "unique_consecutive", "unique_dim", "unsafe_masked_index",
     "unsafe_masked_index_put_accumulate",
 })  # fmt: skip
+#: These take running statistics as their fourth and fifth arguments, and write them if the sixth is true.
+BATCH_NORMS = frozenset({torch.ops.aten.native_batch_norm.default, torch.ops.aten.cudnn_batch_norm.default})
+GPU_ATTENTION = frozenset(f"scaled_dot_product_{kind}_attention" for kind in ("flash", "efficient", "cudnn"))
+#: Further operators that torch calls only on a GPU.
+GPU_ONLY = frozenset({
+    *GPU_ATTENTION, *(f"{name}_backward" for name in GPU_ATTENTION), "assert_async", "cudnn_batch_norm",
+    "cudnn_batch_norm_backward", "cudnn_grid_sampler", "cudnn_grid_sampler_backward", "cudnn_affine_grid_generator",
+    "cudnn_affine_grid_generator_backward", "cudnn_rnn", "cudnn_rnn_backward", "fused_rms_norm",
+    "fused_rms_norm_backward", "index_put_impl", "native_dropout", "randint", "randn", "thnn_fused_gru_cell",
+    "thnn_fused_gru_cell_backward", "thnn_fused_lstm_cell", "thnn_fused_lstm_cell_backward_impl",
+})  # fmt: skip
+#: On a GPU these wait for it, or copy from the host, which a graph cannot do. So do most of `torch.linalg`.
+GPU_WAITING = frozenset({
+    "bincount", "cholesky_inverse", "cholesky_solve", "ctc_loss", "ctc_loss_backward", "geqrf", "grouped_mm", "histc",
+    "lu_unpack", "masked_scatter_backward", "masked_select", "median", "mode", "nanmedian", "nonzero", "ormqr",
+    "repeat_interleave", "segment_reduce", "triangular_solve", "unique2", "unique_consecutive", "unique_dim", "isin",
+    *(name for name in IMMEDIATE if name.startswith("linalg_")),
+})  # fmt: skip
 #: A program computes one of these only once for the same operands.
 REUSED_PRODUCTS = frozenset({"mm", "addmm", "bmm", "convolution"})
 #: On integers, these raise an error for a divisor of zero.

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from manyhands.engine.operators.half_precision import HALF_DTYPES
 from manyhands.engine.tape.ir.sizes import find_last_symbol, get_hint
+from manyhands.engine.tape.ir.switches import CPU
 
 _SEQUENCES = (list, tuple)
 
@@ -31,6 +32,7 @@ class ProgramBuffer:
     storage: Any = None
     #: An operand of the first instruction that writes this buffer, which that instruction may overwrite.
     replaces: ProgramBuffer | None = None
+    device: torch.device = CPU
     #: Orders buffers as they were made, where a set would order them by address.
     serial: int = field(default_factory=itertools.count().__next__, init=False, repr=False)
 
@@ -99,7 +101,7 @@ class View(Expression):
         """Return a view with the shape and layout of ``tensor``, over ``buffer`` or the tensor's own storage."""
         if buffer is None:
             storage = tensor.untyped_storage()
-            buffer = ProgramBuffer(storage.nbytes(), storage)
+            buffer = ProgramBuffer(storage.nbytes(), storage, device=tensor.device)
         return View(buffer, int(tensor.storage_offset()), tuple(tensor.shape), tensor.stride(), tensor.dtype)
 
     @property

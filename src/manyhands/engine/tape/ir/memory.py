@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from manyhands.engine.operators.bindings.kernels import count_threads, load_kernel, point_to
-from manyhands.engine.tape.ir.calls import TensorMetadata, copy_values_
+from manyhands.engine.tape.ir.calls import CPU, TensorMetadata, copy_values_
 
 #: All threads copy and compare a larger tensor.
 MAX_SERIAL_COPY_B = 2**18
@@ -40,7 +40,7 @@ def measure_block_B(x: Tensor) -> int | None:
 
 def view_storage(storage: torch.UntypedStorage, like: Tensor, offset: int) -> Tensor:
     """Return a tensor over ``storage`` with the dtype, shape and strides of ``like``."""
-    return torch.empty(0, dtype=like.dtype, device="cpu").set_(storage, offset, like.shape, like.stride())
+    return torch.empty(0, dtype=like.dtype, device=storage.device).set_(storage, offset, like.shape, like.stride())
 
 
 def make_untracked_alias(x: Tensor) -> Tensor:
@@ -59,15 +59,22 @@ def copy_with_strides(x: Tensor) -> Tensor:
     return copy_values_(TensorMetadata.of(x).allocate(), x.detach())
 
 
-def with_strides(x: Tensor, shape: tuple[int, ...], stride: tuple[int, ...], dtype: torch.dtype) -> Tensor:
+def with_strides(
+    x: Tensor, shape: tuple[int, ...], stride: tuple[int, ...], dtype: torch.dtype, device: torch.device = CPU
+) -> Tensor:
     """Return ``x`` if it has these strides, or else a copy that does. Raises `RuntimeError` unless it fits the rest."""
-    if x.shape != shape or x.dtype is not dtype or not x.is_cpu or not (x.untyped_storage().nbytes() or 0 in shape):
+    if (
+        x.shape != shape
+        or x.dtype is not dtype
+        or x.device != device
+        or not (x.untyped_storage().nbytes() or 0 in shape)
+    ):
         raise RuntimeError(
             f"The backward pass needs a {dtype} tensor of shape {list(shape)} that was freed or replaced."
         )
     if x.stride() == stride:
         return x
-    return copy_values_(torch.empty_strided(shape, stride, dtype=dtype, device="cpu"), x)
+    return copy_values_(torch.empty_strided(shape, stride, dtype=dtype, device=device), x)
 
 
 def copy_bytes(target: Tensor, source: Tensor, size_B: int) -> None:
@@ -82,7 +89,9 @@ def are_bytes_equal(first: Tensor, second: Tensor | torch.UntypedStorage, size_B
 
 
 def compute_checksum(x: Tensor | torch.UntypedStorage) -> int:
-    """Return a checksum of the bytes of a tensor or a storage."""
+    """Return a checksum of the bytes of a tensor or a storage; zero on a GPU, for which it would wait."""
+    if x.device != CPU:
+        return 0
     if not isinstance(x, Tensor):
         size_B: int | None = x.nbytes()
     elif (size_B := measure_block_B(x)) is None:

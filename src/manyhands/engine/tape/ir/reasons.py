@@ -11,6 +11,7 @@ class Cause(enum.Enum):
 
     RECORDING = enum.auto()
     DEVICE = enum.auto()
+    FULL_DEVICE = enum.auto()
     DTYPE = enum.auto()
     LATE_AUTOCAST = enum.auto()
     OPTIMIZER = enum.auto()

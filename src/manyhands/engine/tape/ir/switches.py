@@ -14,47 +14,72 @@ import torch
 from torch.backends import cuda, mkldnn
 from torch.nn import functional as F
 
+from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled
+from manyhands._internal.torch_compat.cuda import list_kernel_switches
 
-class _Switch(NamedTuple):
-    get: Callable[[], bool]
-    set: Callable[[bool], object]
+CPU = torch.device("cpu")
 
 
-# In spite of their module, these also choose among the CPU's kernels.
+class Switch(NamedTuple):
+    """Reads and sets one switch."""
+
+    get: Callable[[], Any]
+    set: Callable[[Any], object]
+
+
+# In spite of their module, the first two also choose among the CPU's kernels.
 _ATTENTION = (
-    _Switch(cuda.flash_sdp_enabled, cuda.enable_flash_sdp),
-    _Switch(cuda.math_sdp_enabled, cuda.enable_math_sdp),
+    Switch(cuda.flash_sdp_enabled, cuda.enable_flash_sdp),
+    Switch(cuda.math_sdp_enabled, cuda.enable_math_sdp),
+    Switch(cuda.mem_efficient_sdp_enabled, cuda.enable_mem_efficient_sdp),
+    Switch(cuda.cudnn_sdp_enabled, cuda.enable_cudnn_sdp),
 )
-_ONEDNN = _Switch(functools.partial(getattr, mkldnn, "enabled"), functools.partial(setattr, mkldnn, "enabled"))
-_SWITCHES: dict[Any, Sequence[_Switch]] = {
-    F.scaled_dot_product_attention: _ATTENTION,
-    F.multi_head_attention_forward: _ATTENTION,
-    torch.lstm: [_ONEDNN],
-}
+_ATTENDING = F.scaled_dot_product_attention, F.multi_head_attention_forward
+_ONEDNN = Switch(functools.partial(getattr, mkldnn, "enabled"), functools.partial(setattr, mkldnn, "enabled"))
+_CPU_SWITCHES: dict[Any, Sequence[Switch]] = {**dict.fromkeys(_ATTENDING, _ATTENTION[:2]), torch.lstm: [_ONEDNN]}
 _UNCHANGED = contextlib.nullcontext()
 
 
-def read_switches(func: Any) -> tuple[bool, ...]:
-    """Return the present values of the switches on which a torch function depends."""
-    return tuple([switch.get() for switch in _SWITCHES.get(func, ())])
+@functools.cache
+def list_device_switches(device: torch.device) -> Sequence[Switch]:
+    """Return the switches that any operator on a device may read, such as TF32's. A graph freezes them."""
+    return [Switch(*pair) for pair in list_kernel_switches(device.index)] if device.type == "cuda" else ()
+
+
+def list_switches(func: Any, device: torch.device = CPU) -> Sequence[Switch]:
+    """Return the switches on which a torch function depends, those of `list_device_switches` first."""
+    if device.type == "cpu":
+        return _CPU_SWITCHES.get(func, ())
+    return (*list_device_switches(device), *(_ATTENTION if func in _ATTENDING else ()))
+
+
+def read_switches(func: Any, device: torch.device = CPU) -> tuple[Any, ...]:
+    """Return their present values."""
+    return tuple([switch.get() for switch in list_switches(func, device)])
 
 
 @contextlib.contextmanager
-def use_switches(func: Any, values: tuple[bool, ...]) -> Iterator[None]:
-    """Restore a result of `read_switches` inside the context."""
-    changed = [(x, value) for x, value in zip(_SWITCHES.get(func, ()), values, strict=True) if x.get() != value]
+def use_switches(func: Any, values: tuple[Any, ...], device: torch.device = CPU) -> Iterator[None]:
+    """Restore a result of `read_switches` inside the context, unless it is empty."""
+    pairs = zip(list_switches(func, device), values, strict=False)
+    changed = [(switch, value, present) for switch, value in pairs if (present := switch.get()) != value]
     try:
-        for switch, value in changed:
+        for switch, value, _ in changed:
             switch.set(value)
         yield
     finally:
-        for switch, value in changed:
-            switch.set(not value)
+        for switch, _, present in changed:
+            switch.set(present)
 
 
-def read_autocast() -> torch.dtype | None:
-    """Return the dtype to which this thread's calls on the CPU are cast, if any."""
-    return torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else None
+def read_autocast(device: torch.device = CPU) -> torch.dtype | None:
+    """Return the dtype to which this thread's calls on a device are cast, if any."""
+    return torch.get_autocast_dtype(device.type) if torch.is_autocast_enabled(device.type) else None
+
+
+def is_casting() -> bool:
+    """Return whether autocast is on for the CPU or for CUDA."""
+    return is_any_autocast_enabled() and (torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"))
 
 
 class _OutermostBlock(threading.local):
@@ -79,8 +104,21 @@ def find_caching_block() -> int:
     return _block.number if _is_in_block() and torch.is_autocast_cache_enabled() else 0
 
 
-def use_autocast(dtype: torch.dtype | None, *, may_cache: bool = False) -> contextlib.AbstractContextManager[Any]:
+@contextlib.contextmanager
+def keep_casts() -> Iterator[None]:
+    """Let the blocks of autocast inside the context share their casts of weights, as if an outer one were open."""
+    torch.autocast_increment_nesting()
+    try:
+        yield
+    finally:
+        if not torch.autocast_decrement_nesting():
+            torch.clear_autocast_cache()
+
+
+def use_autocast(
+    dtype: torch.dtype | None, device: torch.device = CPU, *, may_cache: bool = False
+) -> contextlib.AbstractContextManager[Any]:
     """Return a context that restores a result of `read_autocast`. A cached cast would hide from a recorder."""
-    if dtype is None and not torch.is_autocast_enabled("cpu"):
+    if dtype is None and not torch.is_autocast_enabled(device.type):
         return _UNCHANGED
-    return torch.autocast("cpu", dtype, enabled=dtype is not None, cache_enabled=None if may_cache else False)
+    return torch.autocast(device.type, dtype, enabled=dtype is not None, cache_enabled=None if may_cache else False)

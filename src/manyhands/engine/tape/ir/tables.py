@@ -5,6 +5,7 @@ import operator
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor, UntypedStorage
 
 from manyhands._internal.torch_compat.tensors import allocate_strided
@@ -13,6 +14,7 @@ from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.ir.instructions import View
 from manyhands.engine.tape.ir.memory import MAX_SERIAL_COPY_B, with_strides
 from manyhands.engine.tape.ir.sizes import FUNCTIONS, Guard, Real, Size, find_last_symbol
+from manyhands.engine.tape.ir.switches import CPU
 
 _OPERATIONS = FUNCTIONS | {">=": operator.ge, "==": operator.eq, "!=": operator.ne}
 #: The first two registers hold the values of the symbols, and the list of registers itself.
@@ -97,12 +99,15 @@ class _Compiler:
 
 def plan_empty(view: View, sizes: Any) -> WalkerRow:
     """Return the row that gives a new tensor without values."""
+    if (device := view.buffer.device) != CPU:
+        return w.call(functools.partial(torch.empty_strided, view.shape, view.stride, dtype=view.dtype, device=device))
     return w.apply(allocate_strided, plan_sizes((tuple(view.shape), tuple(view.stride), view.dtype), sizes))
 
 
 def is_small_block(view: View) -> bool:
     """Return whether `plan_block_copy` takes a view."""
-    return view.is_constant and view.is_dense(view.order) and view.size * view.dtype.itemsize <= MAX_SERIAL_COPY_B
+    is_plain = view.buffer.device == CPU and view.is_constant and view.is_dense(view.order)
+    return is_plain and view.size * view.dtype.itemsize <= MAX_SERIAL_COPY_B
 
 
 def plan_block_copy(view: View, address: Any) -> WalkerRow:
@@ -118,16 +123,17 @@ def plan_fill(view: View, x: WalkerRow, address: Any) -> WalkerRow:
 
 def plan_with_strides(view: View, x: WalkerRow, sizes: Any) -> WalkerRow:
     """Return the row that does what `with_strides` does."""
-    return w.call(_load_with_strides(), x, plan_sizes((tuple(view.shape), tuple(view.stride), view.dtype), sizes))
+    form = plan_sizes((tuple(view.shape), tuple(view.stride), view.dtype), sizes)
+    return w.call(_load_with_strides(view.buffer.device), x, form)
 
 
 @functools.cache
-def _load_with_strides() -> Table:
+def _load_with_strides(device: torch.device) -> Table:
     x, form = w.argument(0), w.argument(1)
     fits = w.all_of(
         w.equal(w.tuple_of(w.fields(x, Tensor).shape, w.call(Tensor.stride, x), w.fields(x, Tensor).dtype), form),
-        w.fields(x, Tensor).is_cpu,
+        w.fields(x, Tensor).is_cpu if device == CPU else w.equal(w.fields(x, Tensor).device, device),
         w.call(UntypedStorage.nbytes, w.call(Tensor.untyped_storage, x)),
     )
-    convert = w.call(with_strides, x, *(w.item(form, n) for n in range(3)))
+    convert = w.call(with_strides, x, *(w.item(form, n) for n in range(3)), device)
     return w.make_table("with_strides", ["x", "form"], w.choose(fits, x, convert))

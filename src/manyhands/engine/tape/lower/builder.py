@@ -10,7 +10,15 @@ import torch
 
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engine.tape.ir import maps
-from manyhands.engine.tape.ir.instructions import Instruction, Kernel, Operand, UnsupportedOperator, View, get_buffers
+from manyhands.engine.tape.ir.instructions import (
+    Instruction,
+    Kernel,
+    Operand,
+    ProgramBuffer,
+    UnsupportedOperator,
+    View,
+    get_buffers,
+)
 from manyhands.engine.tape.ir.sizes import count_threads, get_hint, maximum
 from manyhands.engine.tape.lower.dataflow import Dataflow
 from manyhands.engine.tape.lower.exactness import Exactness
@@ -60,6 +68,10 @@ class Builder:
         self.normalized: dict[View, Operand] = {}
         #: The `TorchCall.live_rows` of the call that is being lowered.
         self.live_rows: View | None = None
+        #: Whether the code may put a call off beyond any pause.
+        self.is_reordered = False
+        #: The buffers that the recorded forward pass has written.
+        self.forward_buffers: set[ProgramBuffer] = set()
 
     def assign(self, out: View, formula: Operand) -> View:
         """Emit instructions that write an elementwise formula to ``out``, with broadcasting; return ``out``."""

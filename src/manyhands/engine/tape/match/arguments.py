@@ -15,21 +15,16 @@ from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import WalkerRow
 from manyhands.engine.operators.half_precision import HALF_DTYPES
 from manyhands.engine.tape.ir.calls import NestedArgument, SlotRole, Transcript, TranscriptCall
-from manyhands.engine.tape.ir.switches import read_switches
+from manyhands.engine.tape.ir.switches import list_switches
 
 #: The first arguments of a call's table. ``kwargs`` may be None.
 CALL_ARGUMENTS = "tape", "func", "args", "kwargs"
 TAPE, FUNC, ARGS, KWARGS = map(w.argument, range(len(CALL_ARGUMENTS)))
 _HAS_GRAD = w.call(torch.is_grad_enabled)
 _GRAD_MODES = {True: _HAS_GRAD, False: w.not_(_HAS_GRAD)}
-_HAS_AUTOCAST = w.all_of(w.call(is_any_autocast_enabled), w.call(torch.is_autocast_enabled, "cpu"))
-_AUTOCAST_MODES: dict[torch.dtype | None, WalkerRow] = {
-    None: w.not_(_HAS_AUTOCAST),
-    **{x: w.all_of(_HAS_AUTOCAST, w.is_(w.call(torch.get_autocast_dtype, "cpu"), x)) for x in HALF_DTYPES},
-}
 _NO_KEYWORDS = w.not_(KWARGS)
 NUMBERS = (int, float, np.float64)
-#: The second argument of these always is one.
+#: On the CPU, the second argument of these always is one.
 _ARITHMETIC = frozenset({"add", "sub", "mul", "div", "add_", "sub_", "mul_", "div_", "__rsub__", "__rdiv__"})
 #: All numbers of these are, once one has changed. Constants make their kernels faster.
 _CLAMPS = frozenset({"clamp", "clip", "clamp_min", "clamp_max"})
@@ -43,9 +38,22 @@ def plan_function(call: TranscriptCall) -> list[WalkerRow]:
 
 def plan_settings(calls: Sequence[TranscriptCall]) -> list[WalkerRow]:
     """Return the guards on the settings of calls between which none is changed."""
-    switches = {call.func: call.switches for call in calls if call.switches}
-    modes = _GRAD_MODES[calls[0].has_grad], _AUTOCAST_MODES[calls[0].autocast]
-    return [*modes, *(w.equal(w.call(read_switches, f), x) for f, x in switches.items())]
+    device = calls[0].device
+    switches = {
+        switch.get: value
+        for call in calls
+        for switch, value in zip(list_switches(call.func, device), call.switches, strict=False)
+    }
+    modes = _GRAD_MODES[calls[0].has_grad], _plan_autocast(calls[0].autocast, device.type)
+    return [*modes, *(w.equal(w.call(get), value) for get, value in switches.items())]
+
+
+@functools.cache
+def _plan_autocast(dtype: torch.dtype | None, device_type: str) -> WalkerRow:
+    is_on = w.all_of(w.call(is_any_autocast_enabled), w.call(torch.is_autocast_enabled, device_type))
+    return (
+        w.not_(is_on) if dtype is None else w.all_of(is_on, w.is_(w.call(torch.get_autocast_dtype, device_type), dtype))
+    )
 
 
 class ArgumentMatch:
@@ -90,6 +98,11 @@ class ArgumentMatch:
         return pattern if role is SlotRole.PARAMETER or pattern < self._first_slot else None
 
 
+def is_arithmetic(func: Any) -> bool:
+    """Return whether a function's second argument can be an input if it is a number."""
+    return get_function_name(func) in _ARITHMETIC
+
+
 def takes_tensors(func: Any) -> bool:
     """Return whether a function gives the same results and gradients for tensors as for numbers."""
     name = get_function_name(func)
@@ -97,18 +110,24 @@ def takes_tensors(func: Any) -> bool:
 
 
 def list_number_places(
-    func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], changing: Container[Any]
+    func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], changing: Container[Any], *, is_host: bool = True
 ) -> Sequence[int]:
-    """Return the places of those numbers among all arguments. ``changing`` has functions that `takes_tensors`."""
+    """Return the places of those numbers among all arguments. ``changing`` has functions whose numbers have changed.
+
+    A GPU rounds otherwise with a tensor than with a number, and half precision far more. So there a number stays a
+    constant until it changes.
+    """
     if not args or not isinstance(args[0], Tensor):
+        return ()
+    if not is_host and (func not in changing or args[0].dtype is not torch.float32):
         return ()
     if args[0].dtype is not torch.float32:
         if not (args[0].dtype in HALF_DTYPES and args[0].dim()):  # or a tensor would change the result's dtype
             return ()
-    elif func in changing:
+    elif func in changing and not is_arithmetic(func):
         return [place for place, x in enumerate((*args, *kwargs.values())) if type(x) in NUMBERS]
     is_number = not kwargs and len(args) == 2 and type(args[1]) in NUMBERS
-    return [1] if is_number and get_function_name(func) in _ARITHMETIC else ()
+    return [1] if is_number and is_arithmetic(func) else ()
 
 
 @functools.cache

@@ -32,17 +32,21 @@ from manyhands._internal.torch_compat.modes import (
 from manyhands._internal.torch_compat.operators import FOREACH_PREFIX, call_composite, is_composite, operator_name
 from manyhands._internal.torch_compat.tensors import storage_id, swap_storages, view_base
 from manyhands.engine.operators import half_precision
+from manyhands.engine.tape.backends import find_backend
+from manyhands.engine.tape.backends.backend import Backend
+from manyhands.engine.tape.backends.graphs import GraphBackend
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.defer.bounds import DroppedInputs, LargeInput, StepBounds, UnfollowableStep
-from manyhands.engine.tape.defer.costs import estimate_operator, measure_results_B
+from manyhands.engine.tape.defer.costs import measure_results_B
 from manyhands.engine.tape.defer.exports import CHANGED_RESULT
-from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, get_version, has_special_gradient, is_plain_input
+from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, get_version, has_special_gradient, is_plain_tensor
 from manyhands.engine.tape.defer.placeholders import FOREIGN_USE
 from manyhands.engine.tape.defer.weights import (
     CHANGED_PARAMETER,
     MAX_COPIED_B,
     find_costly_copy,
     has_concurrent_writers,
+    is_exported,
     is_exposed,
 )
 from manyhands.engine.tape.ir import deferrable
@@ -65,6 +69,7 @@ from manyhands.engine.tape.ir.memory import compute_checksum
 from manyhands.engine.tape.ir.reasons import Cause, ConcurrentDraw, Reason, UnrecordableStep
 from manyhands.engine.tape.ir.switches import read_autocast, read_switches
 from manyhands.engine.tape.match.arguments import list_number_places
+from manyhands.engine.tape.match.device_calls import DeviceCalls
 from manyhands.engine.tape.match.thresholds import ThresholdWatch
 from manyhands.engine.tape.trace.graph import iter_nodes
 from manyhands.engine.tape.trace.recorder import find_changed_arguments
@@ -73,8 +78,6 @@ EARLIER_GRAPH = Reason(
     "a tensor with gradients is computed before the model is called, or by an earlier region", Cause.LATE_START
 )
 NOT_ON_CPU = Reason("the model is not on the CPU", Cause.DEVICE)
-#: Beside widened ones, only these have kernels. Torch computes the calls on complex numbers inside a program.
-TRAINED_DTYPES = torch.float32, torch.complex64
 DESCRIPTIONS = frozenset({
     "size", "dim", "ndimension", "numel", "nelement", "shape", "ndim", "dtype", "device", "layout", "stride", "type",
     "requires_grad", "is_contiguous", "is_floating_point", "is_complex", "is_nested", "is_cuda", "is_cpu", "is_meta",
@@ -109,14 +112,10 @@ _CONSTANTS = (
 
 def find_kind_obstacle(parameter: Tensor) -> Reason | None:
     """Return why no step of a parameter's model can be native, judging by its device and dtype; or None."""
-    if not parameter.is_cpu:
+    if (backend := find_backend(parameter.device)) is None:
         return NOT_ON_CPU
-    has_kernels = _has_kernels(parameter.dtype) or not parameter.is_floating_point()
+    has_kernels = backend.trains(parameter.dtype) or not parameter.is_floating_point()
     return None if has_kernels else Reason(f"the step trains a tensor of {parameter.dtype}", Cause.DTYPE)
-
-
-def _has_kernels(dtype: torch.dtype) -> bool:
-    return dtype in TRAINED_DTYPES or half_precision.is_widened(dtype)
 
 
 class _Fingerprint(NamedTuple):
@@ -158,10 +157,11 @@ class CallLog(EagerDispatchMode):
     #: The functions whose numbers have changed from step to step.
     changing: Container[Any] = ()
 
-    def __init__(self, context: surroundings.Surroundings) -> None:
+    def __init__(self, context: surroundings.Surroundings, backend: Backend) -> None:
         super().__init__()
         self.context = context
-        self.transcript = Transcript()
+        self.backend = backend
+        self.transcript = Transcript(device=backend.device)
         self.reason: Reason | None = None
         #: The position and function of the call that is to blame, if the calls before it could be a region.
         self.cut: tuple[int, Any] | None = None
@@ -174,7 +174,7 @@ class CallLog(EagerDispatchMode):
         self.given: dict[int, Any] = {}
         self.initial: dict[int, Tensor] = {}
         #: The generator's state before each call that may draw.
-        self.states: dict[int, Tensor] = {}
+        self.states: dict[int, Any] = {}
         #: The storages of the results that NumPy has got, by base slot.
         self.exported: dict[int, torch.UntypedStorage] = {}
         self._tensors: dict[int, tuple[weakref.ref[Tensor], int]] = {}  # by id, with their slots
@@ -186,6 +186,9 @@ class CallLog(EagerDispatchMode):
         self._bounds = StepBounds()
         self._thresholds = ThresholdWatch(self.transcript)
         self._operators = _CallOperators()
+        self._device_calls = (
+            DeviceCalls(backend, self.transcript, self.states) if isinstance(backend, GraphBackend) else None
+        )
         self.is_in_call = self._is_checking = False
         push_dispatch_mode(self)
 
@@ -215,7 +218,7 @@ class CallLog(EagerDispatchMode):
     def is_shared_with_step(self, x: Tensor) -> bool:
         """Return whether ``x`` is a result of the step, or shares memory with a parameter or with what it writes."""
         slots, written = self.transcript.slots, self.transcript.written
-        bases = self._find_bases(x) if is_plain_input(x) else ()
+        bases = self._find_bases(x) if is_plain_tensor(x) else ()
         return self.is_result(x) or any(n in written or slots[n].role is not SlotRole.INPUT for n in bases)
 
     def differentiates_by_parameters(self) -> bool:
@@ -231,7 +234,7 @@ class CallLog(EagerDispatchMode):
         kwargs: Mapping[str, Any],
         replace: Callable[[Any], Any] | None = None,
         *,
-        state: Tensor | None = None,
+        state: Any = None,
     ) -> Any:
         """Run and log a torch call; return its result, passed through ``replace`` if that is given.
 
@@ -273,7 +276,10 @@ class CallLog(EagerDispatchMode):
             self._append(call._replace(effect=CallEffect.ENDS))
 
     def _check_exposed(self) -> None:
-        if (number := find_costly_copy(self.transcript, self._list_files)) is not None:
+        if not self.backend.is_host:
+            if any(isinstance(x, Tensor) and is_exported(x) for x in self.given.values()):
+                raise UnfollowableStep("another library can write to a tensor of the step", Cause.SHARED_MEMORY)
+        elif (number := find_costly_copy(self.transcript, self._list_files)) is not None:
             raise LargeInput(number, "a parameter that NumPy or another process can write", Cause.SHARED_MEMORY)
 
     def _attempt(self, method: Callable[..., Any], *args: Any) -> Any:
@@ -317,7 +323,7 @@ class CallLog(EagerDispatchMode):
             if is_trained and torch.is_grad_enabled():
                 raise UnrecordableStep(f"{name} has a sparse gradient", Cause.CALL)
         first_slot = len(slots)
-        numbers = list_number_places(func, args, kwargs, self.changing)
+        numbers = list_number_places(func, args, kwargs, self.changing, is_host=self.backend.is_host)
         arguments = tuple(
             self._add_slot(Slot(SlotRole.NUMBER), x) if place in numbers else self._encode(x, name)
             for place, x in enumerate((*args, *kwargs.values()))
@@ -325,15 +331,22 @@ class CallLog(EagerDispatchMode):
         if func is torch.autograd.grad and self.transcript.has_history:
             # It may pass through an earlier graph, which cannot be played again.
             raise (UnfollowableStep if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
-        return TranscriptCall(
+        if context.hooks and not self.backend.is_native:
+            raise UnfollowableStep(surroundings.CHECKPOINT)
+        device = self.backend.device
+        call = TranscriptCall(
             func,
             arguments,
             tuple(kwargs),
             torch.is_grad_enabled(),
             first_slot,
-            switches=read_switches(func),
-            autocast=read_autocast(),
+            switches=read_switches(func, device),
+            autocast=read_autocast(device),
+            device=device,
         )
+        if self._device_calls is not None:
+            self._device_calls.begin_call(call)
+        return call
 
     def _end_call(self, call: TranscriptCall, arguments: Sequence[Any], result: Any) -> None:
         name, transcript, operators = get_function_name(call.func), self.transcript, self._operators
@@ -357,15 +370,19 @@ class CallLog(EagerDispatchMode):
             return self._append(call._replace(effect=CallEffect.DESCRIBES, result=self._encode(result, name)))
         if not has_tensors and not (name == "__setitem__" or (name.startswith(FOREACH_PREFIX) and operators.writes)):
             raise UnrecordableStep(f"the step calls {name}", Cause.CALL)
+        if self._device_calls is not None:
+            self._device_calls.check_call()
         for operator in operators.called:
-            deferrable.require_listed(operator)
+            self.backend.require_listed(operator)
         for x in flatten(arguments):
             if isinstance(x, Tensor):
                 self._check_argument(x, name, result)
         inputs = sorted(operators.writes & transcript.written)
         call = call._replace(allocates=name in FACTORIES and operators.only_allocate())
         call = call._replace(
-            effect=CallEffect.COMPUTES if operators.are_deferrable and not inputs else CallEffect.RUNS,
+            effect=CallEffect.COMPUTES
+            if operators.are_deferrable and transcript.statistics.issuperset(inputs)
+            else CallEffect.RUNS,
             result=self._encode(call.initialize(result), name, is_result=True),
             draws=len(transcript.calls) in self.states,
             writes=tuple(operators.writes),
@@ -377,6 +394,7 @@ class CallLog(EagerDispatchMode):
         )
         if type(result) is Tensor:
             self._thresholds.note_result(call, result, operators.called)
+        call = call._replace(effect=CallEffect.RUNS) if call.gives_history else call
         transcript.gaining_history.update(call.gives_history)
         self._fingerprints |= {number: self._take_fingerprint(number) for number in call.writes}
         return self._append(call)
@@ -404,7 +422,9 @@ class CallLog(EagerDispatchMode):
             raise UnrecordableStep(FOREIGN_USE)
 
     def _take_fingerprint(self, base: int) -> _Fingerprint:
-        if (x := self.given.get(base)) is not None:
+        if (x := self.given.get(base)) is not None and not self.backend.is_host:
+            return _Fingerprint(0, get_version(x), (x.data_ptr(), TensorMetadata.of(x)))
+        if x is not None:
             # As in a replay, the version has to show changes of a large parameter that only torch can write.
             is_sampled = (
                 is_parameter_type(type(x)) and x.nbytes > MAX_CHECKSUMMED_B and not is_exposed(x, self._list_files)
@@ -425,10 +445,10 @@ class CallLog(EagerDispatchMode):
             has_new_memory = any(slot.base >= call.first_slot for slot in transcript.slots[call.first_slot :])
             if has_new_memory or not call.ignores_inference:
                 raise UnfollowableStep(surroundings.INFERENCE)
-        transcript.calls.append(call)
         transcript.keys.append(
             (call.func, call.arguments, call.keywords, call.has_grad, call.switches, call.autocast, new)
         )
+        transcript.calls.append(call if self._device_calls is None else self._device_calls.complete(call))
 
     # -- slots -----------------------------------------------------------------------------------------------------
 
@@ -442,8 +462,8 @@ class CallLog(EagerDispatchMode):
         raise UnrecordableStep(f"{name} takes or returns a {type(x).__name__}")
 
     def _encode_tensor(self, x: Tensor, *, is_result: bool) -> int:
-        if not is_plain_input(x):
-            raise UnrecordableStep("a tensor is sparse, of a subclass, made in inference mode, or not on the CPU")
+        if not is_plain_tensor(x) or x.device != self.backend.device:
+            raise UnrecordableStep("a tensor is sparse, of a subclass, made in inference mode, or on another device")
         if (number := self._find_slot(x)) is not None:
             return number
         slots = self.transcript.slots
@@ -459,8 +479,9 @@ class CallLog(EagerDispatchMode):
         if not self.transcript.written.isdisjoint(bases):
             raise UnrecordableStep("two inputs share memory that the step changes")
         if not is_result:
-            _check_given(x)
-        half_precision.note_use(x.dtype)
+            _check_given(x, self.backend)
+        if x.is_cpu:
+            half_precision.note_use(x.dtype)
         self._bases[number] = weakref.ref(x.untyped_storage())
         self._storages[storage_id(x)] = [*bases, number]
         if is_result:
@@ -503,7 +524,7 @@ class CallLog(EagerDispatchMode):
                 if torch.is_inference_mode_enabled() and self.is_in_call and is_composite(func):
                     with self:  # inference mode skips the layer that takes such operators apart
                         return call_composite(func, args, kwargs)
-                operands = list(filter(is_plain_input, flatten([args, *kwargs.values()])))
+                operands = list(filter(is_plain_tensor, flatten([args, *kwargs.values()])))
                 if self.is_in_call:
                     self._attempt(self._watch_operator, func, args, kwargs, operands)
                 elif any(map(self.is_result, operands)):
@@ -511,14 +532,27 @@ class CallLog(EagerDispatchMode):
                         f"TorchScript or an extension calls {operator_name(func)} on a result of the step",
                         Cause.COMPILED,
                     )
-                draws = self.is_in_call and not self.reason and find_seeded_overload(func)
-                result = self._draw(func, args, kwargs) if draws else func(*args, **kwargs)
+                elif self._device_calls is not None:
+                    self._watch_outside(func, args, kwargs)
+                result = self._run_operator(func, args, kwargs)
                 if self.is_in_call and not self.reason and not deferrable.is_view(func):
-                    time_s, saved_s = estimate_operator(func, args, result)
+                    time_s, saved_s = self.backend.estimate_operator(func, args, result)
                     self._operators.estimates.append((time_s, time_s if self._repeats(func, operands) else saved_s))
-                    self._heap.note(measure_results_B(result))
+                    self._heap.note(measure_results_B(result) * self.backend.is_host)
                 return result
             return func(*args, **kwargs)
+
+    def _watch_outside(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Notice a write that no version counts, where no checksum would."""
+        if any(map(self._find_bases, filter(is_plain_tensor, find_changed_arguments(func, args, kwargs)))):
+            self.reason = CHANGED_INPUT
+
+    def _run_operator(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        if not self.is_in_call or self.reason:
+            return func(*args, **kwargs)
+        if self._device_calls is not None:
+            return self._device_calls.run_operator(func, args, kwargs, self._find_bases)
+        return self._draw(func, args, kwargs) if find_seeded_overload(func) else func(*args, **kwargs)
 
     def _draw(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run a random operator so that it surely continues from the state that is logged for its call."""
@@ -533,7 +567,7 @@ class CallLog(EagerDispatchMode):
 
     def _repeats(self, func: Any, operands: Sequence[Tensor]) -> bool:
         """Return whether an operator is a product that an earlier call seems to have computed."""
-        if deferrable.get_name(func) not in deferrable.REUSED_PRODUCTS:
+        if deferrable.get_name(func) not in deferrable.REUSED_PRODUCTS or not self.backend.is_native:
             return False
         key = func, *((*self._find_bases(x), x.storage_offset(), x.shape, get_version(x)) for x in operands)
         is_known = key in self._products and all(map(self._find_bases, operands))
@@ -548,7 +582,7 @@ class CallLog(EagerDispatchMode):
         if deferrable.is_view(func):
             return
         operators.called.append(func)
-        if not deferrable.is_deferrable(func, args):
+        if not self.backend.is_deferrable(func, args):
             operators.are_deferrable = False
             self.varying_shapes += deferrable.has_varying_shape(func, operands)
             if torch.Tag.nondeterministic_seeded in func.tags:
@@ -559,7 +593,7 @@ class CallLog(EagerDispatchMode):
                 if whole_B <= max(MAX_CHECKED_RATIO * x.nbytes, MAX_COPIED_B):
                     self._operators.unchecked.remove(base)
                     self._check_unchanged(base)
-        for x in filter(is_plain_input, find_changed_arguments(func, args, kwargs)):
+        for x in filter(is_plain_tensor, find_changed_arguments(func, args, kwargs)):
             if (bases := self._find_bases(x)) and bases[0] not in operators.writes:
                 self._watch_write(bases)
 
@@ -581,9 +615,9 @@ class CallLog(EagerDispatchMode):
         self._operators.writes.add(base)
 
 
-def _check_given(x: Tensor) -> None:
+def _check_given(x: Tensor, backend: Backend) -> None:
     """Raise `UnrecordableStep` unless a step can take this parameter or input."""
-    if x.requires_grad and not _has_kernels(x.dtype):
+    if x.requires_grad and not backend.trains(x.dtype):
         raise UnrecordableStep(f"the step trains a tensor of {x.dtype}", Cause.DTYPE)
     if is_parameter_type(type(x)) and x.is_inference():
         raise UnfollowableStep("a parameter was made in inference mode")

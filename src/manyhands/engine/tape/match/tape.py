@@ -21,15 +21,17 @@ from manyhands._internal.torch_compat.contexts import is_in_transform
 from manyhands._internal.torch_compat.tensors import swap_tensors
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.tape.backends.draws import ReservedDraws
+from manyhands.engine.tape.backends.graphs import GraphBackend
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.executable import Executable
+from manyhands.engine.tape.compile.program import Program
 from manyhands.engine.tape.defer import recovery, surroundings
 from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S
 from manyhands.engine.tape.defer.exports import CHANGED_RESULT, ExportedResults
 from manyhands.engine.tape.defer.inputs import CHANGED_INPUT, StepInputs
 from manyhands.engine.tape.defer.placeholders import Computation, PlaceholderPool, fill, make_placeholder
 from manyhands.engine.tape.defer.surroundings import Surroundings
-from manyhands.engine.tape.defer.weights import CHANGED_PARAMETER, StepWeights, warn_of_late_reads
+from manyhands.engine.tape.defer.weights import CHANGED_PARAMETER, warn_of_late_reads
 from manyhands.engine.tape.ir.calls import (
     CallEffect,
     SlotRole,
@@ -73,7 +75,7 @@ class Tape:
     being replayed at its end if the tape ``takes_over``. After any error, `recover` can still fall back to torch.
     """
 
-    program: Executable
+    program: Program
     #: The program's view of each slot that holds a tensor.
     views: Mapping[int, View]
     #: For each call, the table behind `follow`.
@@ -95,6 +97,8 @@ class Tape:
     ) -> None:
         self.transcript = transcript = log.transcript
         self.context = log.context
+        self.backend = backend = log.backend
+        self._reserved: ReservedDraws | None = None
         self._shapes: StepShapes | None = None
         self._stages: Collection[int] = ()  # the positions of the calls that supply symbols
         slots = transcript.slots
@@ -110,18 +114,16 @@ class Tape:
         self.position = len(transcript.calls)
         #: The generator's state before each call of this step that may have drawn.
         self.states = log.states
+        numbers = {n: backend.make_number(log.given[n]) for n in transcript.find_slots(SlotRole.NUMBER)}
         #: The tensors from which the program reads Python numbers.
-        self.numbers = {
-            n: torch.tensor(log.given[n], dtype=torch.float32, device="cpu")
-            for n in transcript.find_slots(SlotRole.NUMBER)
-        }
-        self._number_arrays = {number: x.numpy() for number, x in self.numbers.items()}
-        self.weights = StepWeights(transcript, weight_arena, is_inference=log.context.is_inference)
+        self.numbers = {n: x.tensor for n, x in numbers.items()}
+        self._number_arrays = {n: x.cell for n, x in numbers.items()}
+        self.weights = backend.weights_class(transcript, weight_arena, is_inference=log.context.is_inference)
         self.exports = ExportedResults()
         for base, storage in log.exported.items():
             self.exports.add(base, storage)
         logged = {number: log.given[number] for number in transcript.find_slots(SlotRole.INPUT)}
-        self.inputs = StepInputs(
+        self.inputs = backend.inputs_class(
             transcript,
             logged,
             input_arena,
@@ -174,10 +176,13 @@ class Tape:
             self.placeholders.renew(number, held if takes_over else None)
         return {number: logged[number] for number in self.transcript.kept}
 
-    def attach(self, program: Executable, views: Mapping[int, View], symbols: Symbols | None) -> None:
+    def attach(self, program: Program, views: Mapping[int, View], symbols: Symbols | None) -> None:
         """Set the program that computes this step from now on, which is bound to its sizes."""
         self.program = program
         self.views = views
+        if isinstance(self.backend, GraphBackend):
+            outdate = functools.partial(setattr, self.weights, "are_outdated", True)
+            self._reserved = ReservedDraws(self.backend.gpu, self.transcript, program, outdate)
         program.move((views[number].buffer, x) for number, x in (self.inputs.copies | self.numbers).items())
         if symbols is not None:
             self._shapes = StepShapes(
@@ -194,8 +199,12 @@ class Tape:
         self.finish = w.make_table("finish", ["tape"], self.placeholders.plan_renewal(), w.call(self._reset, TAPE))
 
     def allow_moves(self) -> None:
-        """Let the program follow parameters that get other memory between two steps."""
-        weights = [(self.views[n].buffer, self.values[n]) for n in self.transcript.find_slots(SlotRole.PARAMETER)]
+        """Let the program follow parameters that get other memory between two steps, if its backend can."""
+        numbers = set(self.transcript.find_slots(SlotRole.PARAMETER)) - self.transcript.packed
+        weights = [(self.views[n].buffer, self.values[n]) for n in sorted(numbers)]
+        if not self.backend.is_native:
+            self.program.move(weights)
+            return
         self.weights.allow_moves(functools.partial(self.program.move, weights))
         self.begin = w.make_table("begin", [], *self.weights.plan_begin())
 
@@ -298,9 +307,15 @@ class Tape:
             rows += w.put(self._number_arrays[number], (), x), w.put(values, number, x)
         for number, x in match.inputs.items():
             rows += self.inputs.plan_bind(number, x, is_resized=number in self._resized), w.put(values, number, x)
-        if call.effect is _RUNS:
+        if call.draws and self._reserved is not None:
+            generator = w.local("result")
+            rows.append(w.let(generator, w.call(self._reserved.begin, w.fields(TAPE, Tape).states, position)))
+            rows += [w.call(self._runs[self._parts[position]])] if call.pauses else ()
+            rows.append(w.call(self._reserved.advance, generator, position))
+        elif call.effect is _RUNS:
             pause = w.do(*self._plan_pause(position, TAPE))
             rows.append(self.program.plan_draws(pause) if call.draws else pause)
+        if call.computes:
             rows += self.inputs.plan_commit(call)
         if (operand := self._find_read_tensor(call)) is not None:
             value = w.local("result")
@@ -443,7 +458,8 @@ class Tape:
         """Return the row that runs a part of the program, with the present sizes."""
         program, inputs, run = self.program, self.inputs, self.program.plan_run(part)
         if self._shapes is None:
-            return run
+            after = inputs.plan_after_forward() if part == len(self._parts) - 1 else None
+            return w.do(*filter(None, (inputs.plan_before_run(), run, after))) if self._reserved else run
         move = w.when(inputs.moved, w.call(_move_inputs, program, inputs, self.views))
         return w.do(program.plan_bind(program, self._shapes.sizes), move, run)
 
@@ -451,9 +467,13 @@ class Tape:
         """Run the program from its start for the calls so far, with the random numbers that they have drawn."""
         self.inputs.rewind()
         for position, part in self._parts.items():
-            if position < self.position:
+            if self._reserved is None:
                 self.program.draw_from(self.states.get(position))
-                self._runs[part]()
+            else:
+                self._reserved.repeat_part(self.states, part)
+            if position >= self.position:
+                break
+            self._runs[part]()
         self.inputs.copy_back()
 
     def recover(self, open_log: Callable[[Surroundings], CallLog] | None = None) -> CallLog | None:
@@ -536,7 +556,7 @@ class Tape:
 _CONTEXT, _CHECK_CALL = w.fields(TAPE, Tape).context, w.call(Tape._check_call, TAPE)
 
 
-def _move_inputs(program: Executable, inputs: StepInputs, views: Mapping[int, View]) -> None:
+def _move_inputs(program: Program, inputs: StepInputs, views: Mapping[int, View]) -> None:
     program.move((views[number].buffer, inputs.copies[number]) for number in inputs.moved)
     inputs.moved.clear()
 

@@ -16,6 +16,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from manyhands._internal.recording_mode import RecordingMode, read_recording_mode
+from manyhands.engine.tape.backends import choose_backend
+from manyhands.engine.tape.backends.backend import Backend
 from manyhands.engine.tape.defer.bounds import MAX_CALLS
 from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S, StepCost
 from manyhands.engine.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
@@ -62,6 +64,8 @@ MIN_LONG_STEP_S = 0.02
 MAX_SLOWDOWN_S = 0.25
 #: What has not gained gets another try whenever its hit count has grown by this factor.
 RETRY_FACTOR = 8
+#: Without symbolic sizes, one with this share of the steps is recorded at once. Others wait until they would pay.
+USUAL_SIZE_SHARE = 1 / 2
 #: This bounds the memory of the table of call sequences.
 MAX_SEQUENCES = 4096
 VARYING_CALLS = Reason("the calls differ from step to step", Cause.VARYING_CALLS)
@@ -100,7 +104,8 @@ class RecordingPolicy:
         before_last, last = start.last_misses  # an epoch's last step and the next one's first often both differ
         start.misses += 1
         start.last_misses = last, start.hits
-        if start.skips or start.misses <= 0 or self.mode is RecordingMode.NEVER:
+        is_size_rare = not (start.backend.is_native or self.takes_all) and not self._count_size(start)
+        if start.skips or start.misses <= 0 or self.mode is RecordingMode.NEVER or is_size_rare:
             return False
         if start.is_weightless and start.hits == 1:  # what has divided this step may not come again
             return False
@@ -112,9 +117,20 @@ class RecordingPolicy:
         is_usual = start.is_training and (is_frequent or not start.replays)
         return (is_usual or start.cost.pays_within(start.misses)) and self._has_budget()
 
+    def _count_size(self, start: StepStartRecord) -> bool:
+        """Count a miss where each size needs a program of its own; return whether this one recurs enough for that."""
+        if len(start.size_misses) > MAX_SEQUENCES:
+            start.size_misses.clear()
+        start.size_misses[start.size] += 1
+        misses = start.size_misses[start.size]
+        is_usual = misses >= USUAL_SIZE_SHARE * start.hits or len(start.size_misses) == 1
+        return is_usual or (misses > 1 and start.cost.pays_within(misses))
+
     def find_reason_to_skip(self, start: StepStartRecord, transcript: Transcript, *, has_code: bool) -> Reason | None:
         """Count a complete log; return why it should get no program now, or None."""
         self.count_log(start, transcript)
+        if not self.takes_all and (obstacle := start.backend.find_obstacle(transcript)):
+            return obstacle
         if (start.is_weightless or transcript.calls[-1].func is not END_OF_STEP) and not self.pays_as_region(start, 0):
             start.failures += MAX_FAILURES * start.is_weightless  # a step has many such regions, and each log costs
             return TOO_SMALL
@@ -123,19 +139,23 @@ class RecordingPolicy:
         start.sequences.add(sequence := hash(tuple(transcript.keys)))
         variation = self.variations.setdefault(sequence, Variation())
         variation.add(transcript)
+        variation.needs_constants |= not start.backend.is_native
         start.new_sequences = start.new_sequences + 1 if variation.hits == 1 else 0
         if self._needs_no_repeat(start, has_code=has_code):
             return None
         if variation.hits == 1:
             return RARE if start.logs <= MAX_RARE_LOGS or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
         # Among the many lengths of a loop, such as an agent's episodes, one repeats by chance.
-        if not (start.is_light and len(start.sequences) >= MIN_LOOP_SEQUENCES and find_loop(transcript)):
+        is_chance = start.is_light and len(start.sequences) >= MIN_LOOP_SEQUENCES and find_loop(transcript)
+        # The first call's size has been counted without logs.
+        is_repeated = variation.is_repeated or (len(start.size_misses) > 1 and start.size not in start.recorded_sizes)
+        if not is_chance and (is_repeated or start.backend.is_native):
             self._extra_budget_s = max(
                 self._extra_budget_s, BUDGETED_RECORDINGS * (start.cost.record_s + start.cost.log_s)
             )
         if not self._has_budget() or (variation.failure and variation.hits not in _RETRIES):
             return variation.failure or RARE
-        return None if variation.is_repeated or not variation.needs_constants else RARE
+        return None if is_repeated or not variation.needs_constants else RARE
 
     def _needs_no_repeat(self, start: StepStartRecord, *, has_code: bool = False) -> bool:
         """Return whether a new kind of step gets a program at its first hit."""
@@ -161,7 +181,7 @@ class RecordingPolicy:
         start.used |= start.parameters
         is_whole = len(calls) >= MAX_CALLS or any(call.func is END_OF_STEP for call in calls[-1:])
         is_light = all(time_s < TRANSITION_S for call in calls for time_s, _ in call.estimates)
-        start.is_light = (is_whole or is_typical) and is_light and self._policy.adapts
+        start.is_light = (is_whole or is_typical) and is_light and self._policy.adapts and start.backend.is_native
         self.gain_s -= start.cost.log_s
         # The first step often differs from the second.
         self._extra_budget_s = max(self._extra_budget_s, 2 * start.cost.log_s)
@@ -185,6 +205,8 @@ class RecordingPolicy:
         attempt to replay it has cost ``waste`` times what a replay gains.
         """
         self._accrued_budget_s += BUDGET_SHARE * start.cost.eager_s
+        if reason == RARE and len(start.size_misses) > 1 and not (waste or start.skips):
+            return  # a rare size costs only its first call
         may_back_off = start.skips or start.replays or (start.hits > MAX_HITS_WITHOUT_BACKOFF and reason != RARE)
         if reason == THRESHOLD_LOOP and not start.replays:  # a solver stays one, and its logs are long
             start.fail(reason, MAX_FAILURES + 1)
@@ -213,7 +235,7 @@ class RecordingPolicy:
         """Return the reason of a region that has been too small at its present size, unless it gets another try."""
         reason = start.small_sizes.get(start.size) if start.size else None
         if self._policy.may_resume:
-            return reason and TOO_SMALL
+            return reason if reason is None or reason.cause is Cause.FULL_DEVICE else TOO_SMALL
         if start.hits in _RETRIES:
             start.small_sizes.clear()  # its later calls may have grown
         return None if start.replays else reason
@@ -265,6 +287,11 @@ class StepStartRecord(Backoff):
     """The programs and usage counts of the steps or regions that begin with the same torch call."""
 
     replays: list[ProgramReplay] = field(default_factory=list)  # the likeliest first
+    #: That of the tensors of its last first call.
+    backend: Backend = field(default_factory=lambda: choose_backend(()))
+    #: Without symbolic sizes: by the elements of the first call, how often no program has fitted.
+    size_misses: collections.Counter[int] = field(default_factory=collections.Counter)
+    recorded_sizes: set[int] = field(default_factory=set)
     #: Why a region has to end before a call, by its position and its function, or None for any.
     cuts: dict[tuple[int, Any], Reason] = field(default_factory=dict)
     #: Of the last log: its cost, and the ids of its parameters.

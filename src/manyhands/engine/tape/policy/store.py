@@ -5,14 +5,18 @@ import operator
 from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import Any, NamedTuple
 
+import torch
+
 from manyhands._internal.host import process_memory
 from manyhands._internal.shortcuts import read_disabled
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.kernels import count_threads
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.tape.backends.backend import Backend
+from manyhands.engine.tape.backends.graph_program import OUT_OF_MEMORY
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.executable import count_torch_calls
+from manyhands.engine.tape.compile.program import count_torch_calls
 from manyhands.engine.tape.defer.costs import StepCost
 from manyhands.engine.tape.defer.surroundings import Surroundings
 from manyhands.engine.tape.ir.calls import (
@@ -68,6 +72,18 @@ MAX_HOLES_B = 2**26
 MAX_CODES = 32
 
 
+class Arenas(NamedTuple):
+    """The memory that the programs of one backend share."""
+
+    #: These hold the copies of a step's inputs and parameters.
+    inputs: Arena
+    region_inputs: Arena
+    weights: Arena
+    forward: Arena
+    #: That of regions' backward passes, which any thread may run.
+    backward: Arena
+
+
 class ProgramStore:
     """A cache of native programs, keyed by their first torch call. See `Follower` for the arguments."""
 
@@ -99,6 +115,7 @@ class ProgramStore:
         self._uses = self._steps_at_evaluation = 0
         self._generation = self._steps_at_generation = 0
         self._trimmed_B = 0  # what was resident after the heap was last trimmed for a new model
+        self._arenas: dict[Backend, Arenas] = {}
         self.clear()
 
     def clear(self) -> None:
@@ -110,10 +127,16 @@ class ProgramStore:
         self.newest: TapeReplay | None = None
         self.grad_buffers.clear()
         self.codes = CodeCache()
-        #: These hold the copies of a step's inputs and parameters.
-        self.input_arena, self.region_input_arena, self.weight_arena = Arena(), Arena(), Arena()
         self._has_released_arena = False
-        self._arena, self._backward_arena = Arena(), Arena()
+        arenas, self._arenas = self._arenas, {}
+        for own in arenas.values():
+            own.forward.close()
+
+    def get_arenas(self, backend: Backend) -> Arenas:
+        """Return the arenas of a backend."""
+        if backend not in self._arenas:
+            self._arenas[backend] = Arenas(*(backend.make_arena() for _ in Arenas._fields))
+        return self._arenas[backend]
 
     def _drop_tables(self) -> None:
         for tables in (self.openers, self.jumps, self.steady):
@@ -135,7 +158,7 @@ class ProgramStore:
         if (newest := self.newest) is not None and any(id(p) in parameters for p in newest.tape.weights.parameters):
             self.newest = None
         if self.grad_buffers.forget(parameters) and not any(start.replays for start in starts.values()):
-            self._arena, self._backward_arena = Arena(), Arena()
+            self._arenas = {}
 
     def note_new_model(self) -> None:
         """Note that steps of another model may come."""
@@ -234,9 +257,9 @@ class ProgramStore:
         self._steps_at_evaluation = self.statistics.native_steps
 
     def _release_arena(self) -> None:
-        if self.newest is not None and self._arena.peak_B > MAX_IDLE_ARENA_B:
-            self._has_released_arena = True
-            self._arena.release()
+        if self.newest is not None and (arena := self.newest.tape.program.arena).peak_B > MAX_IDLE_ARENA_B:
+            self._has_released_arena = self.newest.tape.backend.is_host
+            arena.release()
 
     # -- recording -------------------------------------------------------------------------------------------------
 
@@ -254,7 +277,12 @@ class ProgramStore:
         )
         varies = len(variation.samples) > constant_programs and not variation.needs_constants
         has_complex = any(slot.base >= 0 and slot.value.dtype.is_complex for slot in transcript.slots)
-        guesses = self.policy.adapts and start.cost.eager_s >= MIN_LONG_STEP_S and not (has_complex or start.is_light)
+        guesses = (
+            self.policy.adapts
+            and tape.backend.is_native
+            and start.cost.eager_s >= MIN_LONG_STEP_S
+            and not (has_complex or start.is_light)
+        )
         has_symbols = varies or (guesses and len(variation.samples) == 1)
         symbols = variation.make_symbols(transcript, may_cut=may_cut, guesses=guesses) if has_symbols else None
         for old in similar:
@@ -274,8 +302,9 @@ class ProgramStore:
             variation.failure = Reason.of(error) if symbols is None and type(error) is UnrecordableStep else None
             raise
         start.replays.insert(0, replay)
+        start.recorded_sizes.update([start.size] * bool(start.size_misses))
         self.has_autocast |= transcript.has_autocast
-        if isinstance(replay, RegionReplay) and self.policy.adapts:
+        if isinstance(replay, RegionReplay) and self.policy.adapts and tape.backend.is_host:
             self._keep_gradient_memory()
         start.misses = start.failed_logs = 0
         self._uses = replay.number = self._uses + 1
@@ -294,13 +323,20 @@ class ProgramStore:
             if found := self.codes.find(tape, self.grad_buffers):
                 self.decisions.gain_s -= start.cost.log_s
                 return self._bind(tape, *found)
-            recording = self._compile(start, tape, symbols)
+            # A GPU's libraries prepare their kernels for each thread, and this one will capture them.
+            with torch.autograd.set_multithreading_enabled(False):
+                recording = self._compile(start, tape, symbols)
             replay = self._bind(tape, recording, None)
+        except torch.OutOfMemoryError as error:
+            self.clear()
+            raise UnrecordableStep(OUT_OF_MEMORY) from error
         except unless_signaled(RuntimeError, TypeError, ValueError, IndexError) as error:
             raise UnrecordableStep(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
+        self.statistics.programs += 1
+        if not tape.backend.is_native:
+            return replay
         if self.policy.adapts and "shared_code" not in self.disabled:
             self.codes.add(tape, recording)
-        self.statistics.programs += 1
         self.statistics.operators += recording.operator_count
         self.statistics.torch_operators += count_torch_calls(recording.code)
         return replay
@@ -318,16 +354,17 @@ class ProgramStore:
         self.statistics.recordings += 1
         start.recordings += 1
         self.decisions.gain_s -= start.cost.record_s
-        self._arena.release()
+        self.get_arenas(tape.backend).forward.release()
         if parts is None:
             return Recording(tape, symbols, grad_buffers=self.grad_buffers, policy=self.policy)
         process_memory.raise_mmap_threshold()  # or each step would get fresh pages for what the regions save
         return RegionRecording(tape, symbols, parts)
 
     def _bind(self, tape: Tape, recording: Recording | RegionRecording, sizes: list[int] | None) -> ProgramReplay:
+        arenas = self.get_arenas(tape.backend)
         if isinstance(recording, Recording):
-            return TapeReplay(tape, recording.bind(tape, sizes, self._arena, self.grad_buffers), self.grad_buffers)
-        return RegionReplay(tape, recording.bind(tape, sizes, self._arena, self._backward_arena))
+            return TapeReplay(tape, recording.bind(tape, sizes, arenas.forward, self.grad_buffers), self.grad_buffers)
+        return RegionReplay(tape, recording.bind(tape, sizes, arenas.forward, arenas.backward))
 
     def _make_room(self) -> None:
         """Drop the programs that were not used for the longest time, until one more fits."""
@@ -380,7 +417,7 @@ class ProgramStore:
             start.expect_next(replay)
         self._uses = replay.last_use = self._uses + 1
         replay.last_step = self._count_steps()
-        self._arena.note_run(replay.tape.program.arena_B)
+        replay.tape.program.arena.note_run(replay.tape.program.arena_B)
         self.statistics.keep_time(replay.torch_time, replay)
         replay.torch_time.note_size(replay.size)
         if replay.was_checked:

@@ -80,8 +80,10 @@ def nudge_parameters(transcript: Transcript, given: Mapping[int, Any]) -> dict[i
         if is_vector or (isinstance(x, Tensor) and transcript.slots[number].value.requires_grad):
             # An input is scaled as a whole, which keeps its ties.
             shape = x.shape if transcript.slots[number].role is SlotRole.PARAMETER else ()
-            factors = x.new_empty(shape, dtype=torch.float32).uniform_(1 - nudge, 1 + nudge, generator=generator)
-            values[number] = copy_values_(TensorMetadata.of(x).allocate(), x.detach() * factors)
+            factors = torch.empty(shape, dtype=torch.float32, device="cpu").uniform_(
+                1 - nudge, 1 + nudge, generator=generator
+            )
+            values[number] = copy_values_(TensorMetadata.of(x).allocate(), x.detach() * factors.to(x.device))
     return values
 
 
@@ -117,10 +119,10 @@ def differentiate(
     return {number: g for number, g in zip(leaves, gradients, strict=True) if g is not None}
 
 
-def draw_seed(shape: Sequence[int], dtype: torch.dtype, slot: int) -> Tensor:
+def draw_seed(shape: Sequence[int], dtype: torch.dtype, slot: int, device: torch.device) -> Tensor:
     """Return the gradient of an output with which a backward program is checked, without torch's generator."""
     size, generator = math.prod(shape), torch.Generator().manual_seed(slot)
-    period = torch.rand(min(size, SEED_PERIOD), dtype=dtype, device="cpu", generator=generator).sub_(0.25)
+    period = torch.rand(min(size, SEED_PERIOD), dtype=dtype, device="cpu", generator=generator).sub_(0.25).to(device)
     whole, rest = divmod(size, SEED_PERIOD)
     return torch.cat([*[period] * whole, period[:rest]]).view(shape)
 
@@ -133,7 +135,10 @@ def differentiate_results(
     if not roots:
         return {}
     # The same seeds serve a repetition in float64.
-    seeds = [draw_seed(x.shape, x.dtype if x.is_complex() else torch.float32, n).to(x.dtype) for n, x in roots.items()]
+    seeds = [
+        draw_seed(x.shape, x.dtype if x.is_complex() else torch.float32, n, x.device).to(x.dtype)
+        for n, x in roots.items()
+    ]
     return differentiate(list(roots.values()), {**leaves, **roots}, seeds, retain=retain)
 
 

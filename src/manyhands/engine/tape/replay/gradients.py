@@ -25,7 +25,7 @@ from manyhands._internal.torch_compat.autograd import (
     post_accumulate_hooks,
     run_engine,
 )
-from manyhands._internal.torch_compat.kernels import foreach_add_
+from manyhands._internal.torch_compat.kernels import clone_all, foreach_add_
 from manyhands._internal.torch_compat.tensors import count_storage_users, make_layout_check, storage_id
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import WalkerRow
@@ -77,6 +77,8 @@ def _find_early_hook(parameter: Tensor) -> _Observer | ReducerMark | None:
 
 def is_awaited_early(parameter: Tensor) -> bool:
     """Return whether an exchange wants a parameter's gradient while the backward pass goes on."""
+    if not parameter.is_cpu and any(_iter_tables([parameter])):  # torch's own reducer overlaps on a GPU
+        return True
     return _find_early_hook(parameter) is not None
 
 
@@ -234,9 +236,8 @@ class GradientDelivery:
         self._is_in_place = not self._is_fresh and self._are_in_place(self._grads)
         if not (self._is_fresh or self.buffers.are_zero):
             pairs = zip(self._grads, self._targets, strict=True)
-            self._earlier = [
-                (buffer, buffer.clone()) for grad, buffer in pairs if self._is_in_place or _lies_in(grad, buffer)
-            ]
+            buffers = [buffer for grad, buffer in pairs if self._is_in_place or _lies_in(grad, buffer)]
+            self._earlier = list(zip(buffers, clone_all(buffers), strict=True))
 
     def restore_earlier(self) -> None:
         """Restore the accumulated gradients saved by `save_earlier`, undoing the native program's writes."""
@@ -259,13 +260,17 @@ class GradientDelivery:
         if self._is_fresh:
             self.hand_over()
         elif not self._is_in_place:
+            sums, addends = [], []
             for parameter, buffer, grad in zip(self.parameters, self._targets, grads, strict=True):
                 if grad is None:
                     parameter.grad = to_grad(aliases[buffer]) if buffer in aliases else buffer
                 elif grad.is_sparse:
                     parameter.grad = buffer + grad
                 elif not _lies_in(grad, buffer):
-                    grad.detach().add_(buffer)
+                    sums.append(grad.detach())
+                    addends.append(buffer)
+            if sums:
+                foreach_add_(sums, addends)
 
     def finish(self, inputs: Sequence[tuple[Tensor, Tensor]]) -> None:
         """Call the hooks that follow accumulation, and let torch go on from ``inputs`` and their gradients."""

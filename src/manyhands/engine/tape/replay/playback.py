@@ -1,8 +1,9 @@
 """Plays logged calls again under the recorder, and lowers them to code that holds none of the step's tensors."""
 
+import contextlib
 import copy
 import itertools
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Self
 
@@ -13,10 +14,8 @@ from manyhands._internal.comparison import StepResults
 from manyhands._internal.draws import repeat_draws
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
-from manyhands.engine.operators.bindings.kernels import count_threads
-from manyhands.engine.tape.compile.passes import optimize, remove_dead, run_pass
 from manyhands.engine.tape.defer.bounds import NeedsCut
-from manyhands.engine.tape.ir import deferrable, verifier
+from manyhands.engine.tape.ir import verifier
 from manyhands.engine.tape.ir.calls import (
     END_OF_STEP,
     CallEffect,
@@ -30,25 +29,15 @@ from manyhands.engine.tape.ir.calls import (
 )
 from manyhands.engine.tape.ir.functions import PureFunction
 from manyhands.engine.tape.ir.instructions import (
-    AttentionCall,
-    Instruction,
     ProgramBuffer,
     TorchCall,
     View,
-    get_buffers,
 )
 from manyhands.engine.tape.ir.memory import make_separate_alias
 from manyhands.engine.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engine.tape.ir.sizes import get_hint
-from manyhands.engine.tape.lower import rules
-from manyhands.engine.tape.lower.attention_fusion import fuse_attention
+from manyhands.engine.tape.ir.switches import keep_casts
 from manyhands.engine.tape.lower.builder import Builder
-from manyhands.engine.tape.lower.dead_rows.flags import wait_for_flags
-from manyhands.engine.tape.lower.dead_rows.needs import mark_live_rows
-from manyhands.engine.tape.lower.exactness import find_exactness
-from manyhands.engine.tape.lower.layout import arrange_feature_maps
-from manyhands.engine.tape.lower.reuse import accumulate_in_place, reuse_products
-from manyhands.engine.tape.lower.widening import widen_operators
 from manyhands.engine.tape.match.symbols import Symbols
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.replay.check import find_discontinuous
@@ -59,8 +48,6 @@ from manyhands.engine.tape.trace.recorder import AtenRecorder
 from manyhands.engine.tape.trace.spectra import NarrowSpectra, narrow_spectra
 from manyhands.engine.tape.trace.symbolic import SymbolicRecorder
 
-#: A program copies each result of torch's operators. It gains nothing if those exceed both this and its kernels'.
-MAX_TORCH_RESULTS_B = 2**20
 #: The descriptions of a tensor that depend on its sizes.
 SIZE_QUERIES = frozenset({"size", "shape", "numel", "nelement", "stride", "__len__", "is_contiguous", "is_same_size"})
 
@@ -73,9 +60,10 @@ class Playback:
 
     def __init__(self, tape: Tape, symbols: Symbols | None, *, keeps_graph: bool = False) -> None:
         self._tape = tape
+        self.backend = tape.backend
         self.symbols = symbols
         self._transcript = transcript = tape.transcript
-        self.recorder = AtenRecorder() if symbols is None else SymbolicRecorder(symbols.space)
+        self.recorder = AtenRecorder(transcript.device) if symbols is None else SymbolicRecorder(symbols.space)
         self.saved = SavedValues(self.recorder, tape.numbers, tape.values)
         #: The value of each slot, until its last use.
         self.values = {
@@ -83,7 +71,13 @@ class Playback:
             for number, slot in enumerate(transcript.slots)
             if slot.role is not SlotRole.RESULT
         }
-        for number in () if keeps_graph else transcript.find_slots(SlotRole.PARAMETER):
+        #: The slots of the parameters that may lie anywhere.
+        self.movable = (
+            [] if keeps_graph else [n for n in transcript.find_slots(SlotRole.PARAMETER) if n not in transcript.packed]
+        )
+        for number in () if keeps_graph else transcript.packed:
+            self.values[number] = self.values[number].detach().requires_grad_(self.values[number].requires_grad)
+        for number in self.movable:
             parameter = self.values[number]
             self.values[number] = make_separate_alias(parameter).requires_grad_(parameter.requires_grad)
         #: The parameters and inputs that require gradients.
@@ -95,8 +89,6 @@ class Playback:
         #: Those that were detached in place.
         self.detached: set[int] = set()
         self.spectra = NarrowSpectra(set(), {})
-        #: Whether the lowered code may put a call off beyond any pause.
-        self.is_reordered = False
         self._functions: dict[PureFunction, Callable[..., Any]] = {}
         #: The values of the symbols.
         self.sizes = [] if symbols is None else [symbol.value for symbol in symbols.space.symbols]
@@ -116,9 +108,14 @@ class Playback:
     def play_forward(self, kept: Collection[int], after_call: Callable[[int], None] = lambda _: None) -> None:
         """Record the calls, with a pause at each that cannot wait. The slots ``kept`` stay in `values`."""
         values = self.values
-        if self.symbols is None and is_enabled("spectra") and not self._transcript.has_half:
+        is_native = self.backend.is_native
+        if is_native and self.symbols is None and is_enabled("spectra") and not self._transcript.has_half:
             self.spectra = narrow_spectra(self._transcript, kept)
-        with self.saved.hooks(), self.recorder:
+        # A weight that one block of autocast uses twice is cast once. Across gradient modes, torch's cache loses paths.
+        may_cache = (
+            not is_native and len({x.has_grad for x in self._transcript.calls if x.autocast and x.computes}) == 1
+        )
+        with self.saved.hooks(), self.recorder, keep_casts() if may_cache else contextlib.nullcontext():
             for index, call in self._transcript.iter_calls(values, kept):
                 if call.effect is CallEffect.DESCRIBES:
                     self._describe(call)
@@ -126,7 +123,7 @@ class Playback:
                 self.saved.is_drawing = call.draws
                 self.saved.arguments = {id(values[number]): number for number in iter_slots(call.arguments)}
                 if call.computes:
-                    with repeat_draws(self._tape.states.get(index)), call.restore_settings():
+                    with repeat_draws(self._tape.states.get(index)), call.restore_settings(may_cache=may_cache):
                         values.update(iter_results(call.result, self._play(index, call)))
                 views = self._note(iter_slots((*call.arguments, call.result)))
                 self._check_symbols(index, call)
@@ -187,7 +184,7 @@ class Playback:
         written = {self.views[number].buffer for number in self._transcript.written}
         for call in self.recorder.code:
             if isinstance(call, TorchCall):
-                deferrable.require_listed(call.operator)
+                self.backend.require_listed(call.operator)
                 if any(buffer.storage is not None for buffer in call.writes - written):
                     raise UnrecordableStep(f"{operator_name(call.operator)} changes a constant or a parameter")
         if verifier.find_unwritten_read(self.recorder.code) is not None:
@@ -209,36 +206,17 @@ class Playback:
     def find_form(self, number: int) -> TensorMetadata:
         """Return the metadata that a slot had at its last use, with expressions for sizes."""
         view = self.views[number]
-        return TensorMetadata(view.shape, view.stride, view.dtype, *self._flags[number])
+        return TensorMetadata(view.shape, view.stride, view.dtype, *self._flags[number], self._transcript.device)
 
     def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
         """Lower the recorded operators. The buffers ``kept`` keep their layout."""
-        code = run_pass("widening", widen_operators, self.recorder.code, kept)
-        code = run_pass("reuse", reuse_products, code, kept)
-        code = run_pass("accumulation", accumulate_in_place, code, kept)
-        builder = Builder(count_threads(), find_exactness(code, kept))
-        code = run_pass("layout", arrange_feature_maps, code, kept)
-        code = run_pass("dead_code", remove_dead, code, kept)
-        code = run_pass("attention", fuse_attention, code, kept, builder.threads)
-        code = run_pass("dead_code", remove_dead, code, kept)
-        if not self._functions:  # their backward passes may read anything
-            code = run_pass("dead_rows", mark_live_rows, code, kept, {self.views[n].buffer for n in self.leaves})
-        rules.lower(code, builder)
-        if flags := get_buffers(x.live_rows for x in code if isinstance(x, TorchCall | AttentionCall)):
-            builder.code, self.is_reordered = wait_for_flags(builder.code, flags), True
-        torch_B = _measure_results_B([x for x in builder.code if isinstance(x, TorchCall)])
-        if torch_B > max(MAX_TORCH_RESULTS_B, _measure_results_B(builder.code) - torch_B):
-            raise UnrecordableStep("most of its work has no native kernel")
-        return builder
+        leaves = None if self._functions else {self.views[n].buffer for n in self.leaves}
+        return self.backend.lower(self.recorder.code, kept, leaves)
 
 
 def _require_same(derived: object, logged: object) -> None:
     if derived != logged:
         raise UnrecordableStep("a result has another layout when its sizes are symbols")
-
-
-def _measure_results_B(code: Sequence[Instruction]) -> int:
-    return sum(get_hint(buffer.size_B) for x in code for buffer in x.writes)
 
 
 @dataclass
@@ -264,14 +242,14 @@ class RecordedCode:
     def __init__(
         self, playback: Playback, builder: Builder, kept: Collection[ProgramBuffer], movable: Iterable[ProgramBuffer]
     ) -> None:
-        self.code: Sequence[Instruction] = optimize(builder.code, kept, builder.threads)
+        self.code = playback.backend.optimize(builder, kept)
         self.symbols: Symbols | None = playback.symbols
         self.operator_count = sum(isinstance(x, TorchCall) for x in playback.recorder.code)
         self.operators_s = playback.recorder.operators_s
         #: Whether the `outcome` came from other calls than the logged ones, so that the check has to compute those.
         self.is_rewritten = bool(playback.spectra.calls)
         self.usage = CodeUsage()
-        self._is_reordered = playback.is_reordered
+        self._is_reordered = builder.is_reordered
         self._views, self._sizes, self._threads, self._kept = playback.views, playback.sizes, builder.threads, kept
         self._movable = list(dict.fromkeys(movable))
         for buffer in self._movable:

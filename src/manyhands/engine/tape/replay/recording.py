@@ -1,13 +1,14 @@
 """Compiles a whole logged step, with its backward pass, into one native program."""
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
+from manyhands.engine.tape.backends.backend import ProgramMemory
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.executable import NativeProgram
+from manyhands.engine.tape.compile.program import Program
 from manyhands.engine.tape.defer.bounds import NeedsCut
 from manyhands.engine.tape.defer.costs import TRANSITION_S, StepCost
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript
@@ -16,14 +17,10 @@ from manyhands.engine.tape.ir.instructions import (
     PauseInstruction,
     ProgramBuffer,
     TorchCall,
-    UnsupportedOperator,
-    View,
     get_buffers,
 )
-from manyhands.engine.tape.ir.memory import make_separate_alias
 from manyhands.engine.tape.ir.reasons import UnrecordableStep
 from manyhands.engine.tape.ir.sizes import get_hint
-from manyhands.engine.tape.lower.builder import Builder
 from manyhands.engine.tape.match.symbols import Symbols
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.replay.check import differentiate
@@ -46,7 +43,7 @@ class Recording(RecordedCode):
     """The native program of one whole step. It pauses at each call that cannot wait, and at backward."""
 
     #: Once it is bound: the program, and where that writes the gradient of each parameter, by slot.
-    program: NativeProgram
+    program: Program
     gradients: dict[int, Tensor]
     #: The slots of those that are final after each stage of the backward pass but the last.
     stages: list[list[int]]
@@ -59,7 +56,7 @@ class Recording(RecordedCode):
         transcript, keeps_graph = tape.transcript, policy.keeps_graph
         playback = Playback(tape, symbols, keeps_graph=keeps_graph)
         recorder, saved, leaves = playback.recorder, playback.saved, playback.leaves
-        factor = torch.ones((), dtype=torch.float32, device="cpu")
+        factor = tape.backend.make_number(1.0)
         playback.play_forward(transcript.kept)
         loss = playback.values[transcript.loss]
         if keeps_graph and type(loss) is not Tensor:
@@ -73,13 +70,12 @@ class Recording(RecordedCode):
             if cost.gain_s > TRANSITION_S and StepCost.of(branches).eager_s > MAX_BRANCH_SHARE * cost.eager_s:
                 raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
         recorder.pause(saved.begin_backward(keeps_graph=keeps_graph), ends_forward=True)
-        forward_buffers = {buffer for instruction in recorder.code for buffer in instruction.writes}
         with saved.hooks(), recorder:
-            gradients = differentiate([loss], leaves, [factor.view(loss.shape)], retain=keeps_graph)
+            gradients = differentiate([loss], leaves, [factor.tensor.view(loss.shape)], retain=keeps_graph)
         outputs = [n for n in self.history.outputs if not transcript.is_alias(n)]
         sources = self._end_playback(tape, playback, gradients, kept=transcript.kept, outputs=outputs)
         #: The factor of the loss.
-        self.factor = factor.numpy()
+        self.factor = factor.cell
         #: The loss of the recorded step, if it ``keeps_graph``; its saved values are those of the program's last run.
         self.root = loss if keeps_graph else None
         #: The forms of the outputs at backward.
@@ -90,14 +86,10 @@ class Recording(RecordedCode):
         self.input_gradients = {n: view for n, view in sources.items() if n not in targets}
         builder = playback.lower(get_buffers([*self.outputs.values(), *sources.values()]))
         self._grad_strides = {n: grad.stride() for n, grad in targets.items()}
-        length = len(builder.code)
-        self._grad_buffers = {
-            n: _write_gradient(builder, sources[n], grad, may_move=sources[n].buffer not in forward_buffers)
-            for n, grad in targets.items()
-        }
-        if any(is_awaited_early(tape.values[n]) for n in targets):
-            hoist_copies(builder.code, length)
-        self._parameters = [] if keeps_graph else parameters  # those that may lie anywhere
+        self._grad_buffers = tape.backend.write_gradients(
+            builder, {n: (sources[n], grad) for n, grad in targets.items()}, is_awaited=_is_awaited(tape, targets)
+        )
+        self._parameters = playback.movable
         self._saved = saved if keeps_graph else None
         self._loss = self.outputs.get(transcript.loss)
         given = [playback.views[n].buffer for n in (*self._parameters, *tape.inputs.copies, *tape.numbers)]
@@ -112,17 +104,16 @@ class Recording(RecordedCode):
         """Return a copy whose program computes a tape, at first for these sizes or else the recorded ones."""
         bound = self._copy_for(tape)
         bound.gradients = {n: grad_buffers.find(tape.values[n]) for n in self._grad_buffers}
-        is_awaited = any(is_awaited_early(tape.values[n]) for n in self._grad_buffers)
-        stages = plan_stages(self.code, self._grad_buffers) if is_awaited else {}
+        stages = plan_stages(self.code, self._grad_buffers) if _is_awaited(tape, self._grad_buffers) else {}
         bound.stages = list(stages.values())
         slices = {n: found for n in self._grad_buffers if (found := self._find_slice(n, bound.gradients[n], tape))}
-        bound.program = program = NativeProgram(
+        kept = {*self._kept, *(buffer for found in slices.values() for buffer in found.inputs)}
+        bound.program = program = tape.backend.make_program(
             self.code,
             arena,
-            kept={*self._kept, *(buffer for found in slices.values() for buffer in found.inputs)},
+            ProgramMemory(kept, self._movable),
             threads=self._threads,
             sizes=sizes or self._sizes,
-            movable=self._movable,
             stage_ends=stages,
         )
         scratch = Arena() if slices else arena
@@ -137,7 +128,7 @@ class Recording(RecordedCode):
     def _find_slice(self, slot: int, grad: Tensor, tape: Tape) -> GradientSlice | None:
         parameter = tape.values[slot]
         has_layout = grad.dtype is torch.float32 and grad.stride() == parameter.stride()
-        if find_factor_listener(parameter) is None or not has_layout:
+        if not tape.backend.is_native or find_factor_listener(parameter) is None or not has_layout:
             return None
         found = find_gradient_slice(self.code, self._grad_buffers[slot], movable=self._movable)
         # A kernel that reads a weight, or another gradient, is not worth sending for.
@@ -151,39 +142,12 @@ class Recording(RecordedCode):
         return self.root
 
 
-def _write_gradient(builder: Builder, gradient: View, target: Tensor, *, may_move: bool) -> ProgramBuffer:
-    """Make the program compute a gradient directly in ``target`` if the layouts match, and otherwise copy it there.
-    Return the buffer that stands for ``target``.
-    """
-    buffer, out = gradient.buffer, View.of(make_separate_alias(target))
-    fits = buffer.size_B == out.size * out.dtype.itemsize and gradient.is_dense(out.order) and out.is_dense(out.order)
-    if may_move and buffer.storage is None and fits:
-        buffer.storage = out.buffer.storage
-        return buffer
-    if out.size:
-        try:
-            builder.assign(out, gradient)
-        except UnsupportedOperator:
-            copy = torch.ops.aten.copy_.default
-            builder.code.append(TorchCall({buffer}, {out.buffer}, copy, [out, gradient], {}, [None]))
-    return out.buffer
+def _is_awaited(tape: Tape, slots: Iterable[int]) -> bool:
+    return any(is_awaited_early(tape.values[number]) for number in slots)
 
 
 # -- stages ------------------------------------------------------------------------------------------------------------
 # Divides a program's backward pass into stages, so that the gradients of one can travel while the next is computed.
-
-
-def hoist_copies(code: list[Instruction], first: int) -> None:
-    """Move each instruction from ``first`` on up to where its operands are final, but not out of the backward pass."""
-    for index in range(first, len(code)):
-        moved, place = code.pop(index), index
-        while place and not (
-            isinstance(other := code[place - 1], PauseInstruction)
-            or other.writes & (moved.reads | moved.writes)
-            or other.reads & moved.writes
-        ):
-            place -= 1
-        code.insert(place, moved)
 
 
 def plan_stages(code: Sequence[Instruction], gradients: Mapping[int, ProgramBuffer]) -> dict[Instruction, list[int]]:

@@ -107,7 +107,7 @@ class ProgramReplay(abc.ABC):
     def _plan_current(self, *guards: WalkerRow) -> None:
         weights = self.tape.weights
         has_threads = w.equal(w.call(cpus.count_tasks, w.call(torch.get_num_threads)), self.tape.program.threads)
-        is_sound = w.none_of(w.fields(w.argument(0), ProgramReplay).flaw, w.fields(weights).are_costly)
+        is_sound = w.none_of(w.fields(w.argument(0), ProgramReplay).flaw, w.fields(weights).are_outdated)
         #: Given this object, returns what `is_current` does.
         self.fits = w.make_table(
             "is_current", ["replay"], w.all_of(weights.plan_current(), has_threads, is_sound, *guards)
@@ -122,7 +122,7 @@ class ProgramReplay(abc.ABC):
         return self.tape.weights.have_moved() or not self._is_usable()
 
     def _is_usable(self) -> bool:
-        return self.tape.program.threads == count_threads() and not (self.flaw or self.tape.weights.are_costly)
+        return self.tape.program.threads == count_threads() and not (self.flaw or self.tape.weights.are_outdated)
 
     @abc.abstractmethod
     def has_hooks(self) -> bool:
@@ -140,6 +140,7 @@ class ProgramReplay(abc.ABC):
     def discard_run(self) -> None:
         """Forget a run that will not be finished."""
         self.recording.outcome = None  # it belongs to the recorded step alone
+        self.flaw = self.flaw or self.tape.program.flaw
 
     def skip_run(self) -> None:
         """Count the recorded calls as a use, but leave their results to torch. The next use has the first check."""
@@ -205,6 +206,12 @@ class ProgramReplay(abc.ABC):
             if self._failed_checks >= MAX_FAILED_CHECKS:
                 self.flaw = Reason(difference)
             raise UnrecordableStep(difference)
+
+    def measure_torch(self, play: Callable[[], comparison.StepResults]) -> comparison.StepResults:
+        """Return the results of ``play``, and note its time as torch's."""
+        synchronize = self.tape.backend.synchronize
+        synchronize()
+        return self.torch_time.measure(lambda: (play(), synchronize())[0], self.size)
 
     def _note_passed_check(self) -> None:
         """Put the next check off, unless a recent one has failed."""
@@ -286,7 +293,7 @@ class TapeReplay(ProgramReplay):
             w.any_of(self._hooks.plan_none(), w.not_(w.call(TapeReplay.has_hooks, replay))),
             w.not_(w.call(self.delivery.is_referenced)),
         )
-        compute_gradients = w.put(recording.factor.data, (), 1.0), recording.program.plan_run(-1)
+        compute_gradients = w.put(recording.factor, (), 1.0), recording.program.plan_run(-1)
         hand_over = (
             w.add(w.fields(replay, ProgramReplay).uses, 1),
             w.add(w.fields(self.torch_time).uses, 1),
@@ -311,7 +318,12 @@ class TapeReplay(ProgramReplay):
         """Return whether it fits. Watching for moves takes time, so that begins when a parameter has first moved."""
         if self.fits(self):
             return True
-        if self.recording.root is None and not self.flaw and self.tape.weights.need_moves():
+        if (
+            self.recording.root is None
+            and not self.flaw
+            and self.tape.backend.is_native
+            and self.tape.weights.need_moves()
+        ):
             self.flaw = Reason("the step was interrupted")  # if a signal comes before all tables are made
             self.tape.allow_moves()
             self._plan_guards()
@@ -347,20 +359,23 @@ class TapeReplay(ProgramReplay):
         is_checked = self._is_check_due() and factor != 0
         # The regular checks might all fall on the first of a loop's micro-batches.
         is_first_sum = not self._has_added and self._passed_checks > 0 and factor != 0 and self.delivery.will_add()
-        expected = self._compute_by_torch(factor) if is_checked else None
-        snapshot = GradientSnapshot(self.delivery) if is_checked or is_first_sum else None
+        try:
+            expected = self._compute_by_torch(factor) if is_checked else None
+            snapshot = GradientSnapshot(self.delivery) if is_checked or is_first_sum else None
+        except match_step_errors() as error:
+            raise UnrecordableStep(Reason.of(error)) from error
         # A check may still take gradients back.
         is_staged = self._stages and snapshot is None and is_awaited_early(self._stages[0].parameters[0])
         *early, delivery = deliveries = self._stages if is_staged else [self.delivery]
-        for stage in deliveries:
-            stage.save_earlier()
-        recording.factor[...] = factor
+        recording.factor[()] = factor
         recording.outcome = None
         has_sent = False
         packed = (
             self._offer_factors() if recording.factors and snapshot is None and not self.delivery.will_add() else {}
         )
         try:
+            for stage in deliveries:  # which may run out of memory
+                stage.save_earlier()
             try:
                 for number, stage in enumerate(early):
                     recording.program.run_stage(number)
@@ -465,13 +480,10 @@ class TapeReplay(ProgramReplay):
         is_large = tape.program.arena_B > MAX_IDLE_ARENA_B
         if is_large:
             tape.program.arena.release()
-        try:
-            results = self.torch_time.measure(functools.partial(self._play, factor, tape.collect_given()), self.size)
-            if is_large:
-                process_memory.trim_heap()
-                tape.catch_up()
-        except match_step_errors() as error:
-            raise UnrecordableStep(Reason.of(error)) from error
+        results = self.measure_torch(functools.partial(self._play, factor, tape.collect_given()))
+        if is_large:
+            process_memory.trim_heap()
+            tape.catch_up()
         return results
 
     def _play(self, factor: float, given: Mapping[int, Any]) -> comparison.StepResults:

@@ -14,7 +14,14 @@ from manyhands._internal.torch_compat.modes import EagerDispatchMode
 from manyhands._internal.torch_compat.operators import operator_name, operator_namespace, written_arguments
 from manyhands._internal.torch_compat.tensors import is_zero_tensor
 from manyhands._internal.torch_compat.trees import tree_map_only
-from manyhands.engine.tape.ir.deferrable import ALLOCATIONS, is_deferrable, is_view
+from manyhands.engine.tape.ir.deferrable import (
+    ALLOCATIONS,
+    BATCH_NORMS,
+    GPU_ATTENTION,
+    get_name,
+    is_deferrable,
+    is_view,
+)
 from manyhands.engine.tape.ir.instructions import (
     Instruction,
     PauseInstruction,
@@ -25,6 +32,7 @@ from manyhands.engine.tape.ir.instructions import (
     get_buffers,
 )
 from manyhands.engine.tape.ir.reasons import Cause, UnrecordableStep
+from manyhands.engine.tape.ir.switches import CPU
 
 #: Operators that change a tensor's memory, not just its strides.
 RESIZES = frozenset({"resize_", "resize_as_", "set_"})
@@ -41,8 +49,9 @@ class AtenRecorder(EagerDispatchMode):
     #: Whether an operator may get a `LazyConjugate`, whose values are then computed first.
     resolves_conjugates = True
 
-    def __init__(self) -> None:
+    def __init__(self, device: torch.device = CPU) -> None:
         super().__init__()
+        self._device = device
         self.code: list[Instruction] = []
         # Weak, so that recording needs no more memory than the step.
         self._buffers: dict[weakref.ref[torch.UntypedStorage], ProgramBuffer] = {}
@@ -52,8 +61,8 @@ class AtenRecorder(EagerDispatchMode):
 
     def view_of(self, x: Tensor, *, is_new: bool = False) -> View:
         """Return the `View` for a tensor. If it ``is_new``, its buffer goes in the arena, else in its own storage."""
-        if x.layout is not torch.strided or x.is_nested or not x.is_cpu or x.is_quantized:
-            raise UnrecordableStep("a tensor is sparse, nested, quantized or not on the CPU", Cause.DEVICE)
+        if x.layout is not torch.strided or x.is_nested or x.is_quantized or not (x.is_cpu or x.device == self._device):
+            raise UnrecordableStep("a tensor is sparse, nested, quantized or on another device", Cause.DEVICE)
         if x.is_conj():
             raise LazyConjugate("a tensor is conjugated lazily")
         if x.is_neg() or is_zero_tensor(x):
@@ -61,8 +70,8 @@ class AtenRecorder(EagerDispatchMode):
         storage = x.untyped_storage()
         key = weakref.ref(storage)
         if key not in self._buffers:
-            self._buffers[key] = ProgramBuffer(storage.nbytes(), None if is_new else storage)
-            self._heap.note(storage.nbytes() * is_new)
+            self._buffers[key] = ProgramBuffer(storage.nbytes(), None if is_new else storage, device=x.device)
+            self._heap.note(storage.nbytes() * (is_new and x.is_cpu))
         return View.of(x, self._buffers[key])
 
     def wrap(self, x: Tensor, shape: Sequence[Any], stride: Sequence[Any]) -> Tensor:
@@ -116,6 +125,8 @@ class AtenRecorder(EagerDispatchMode):
             return func(*args)
         kwargs = kwargs or {}
         name = operator_name(func)
+        if name == "set_" and self._device != CPU and not args[0].numel():  # how cuDNN's layers view all their weights
+            return func(*args, **kwargs)
         if name in RESIZES:
             raise UnrecordableStep(f"the step calls {name}", Cause.CALL)
         try:
@@ -143,6 +154,8 @@ class AtenRecorder(EagerDispatchMode):
         if get_buffers(call.results) & call.reads:
             raise UnrecordableStep(f"{name} returns a view or resizes its argument")
         call.writes |= get_buffers(call.results)
+        for buffer in call.writes if get_name(func) in GPU_ATTENTION else ():
+            buffer.device = self._device  # its seeds lie on the host only outside a graph
         if name not in ALLOCATIONS:
             self.code.append(call)
         return result
@@ -150,7 +163,7 @@ class AtenRecorder(EagerDispatchMode):
 
 def find_changed_arguments(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
     """Return the arguments that an operator writes to."""
-    if func is torch.ops.aten.native_batch_norm.default and args[5]:  # its schema does not say so
+    if func in BATCH_NORMS and args[5]:  # their schemas do not say so
         return list(args[3:5])
     return flatten(written_arguments(func, args, kwargs))
 

@@ -25,7 +25,7 @@ from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.tensor_list import plan_has_duals
 from manyhands.engine.operators.bindings.walker import WalkerRow
 from manyhands.engine.tape.defer import recovery
-from manyhands.engine.tape.defer.inputs import is_plain_input
+from manyhands.engine.tape.defer.inputs import is_plain_tensor
 from manyhands.engine.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engine.tape.ir.functions import PureFunction
 from manyhands.engine.tape.ir.instructions import ProgramBuffer, View, get_buffers
@@ -195,7 +195,10 @@ class SegmentNodes:
 
     def _plan_usual(self, seeds: WalkerRow) -> WalkerRow:
         """Return whether each output surely has an ordinary gradient, and nothing watches the pass."""
-        kinds = (torch.empty([0] * len(view.shape), dtype=view.dtype, device="cpu") for view in self._program.seeds)
+        kinds = (
+            torch.empty([0] * len(view.shape), dtype=view.dtype, device=view.buffer.device)
+            for view in self._program.seeds
+        )
         return w.all_of(
             w.none_of(*map(w.call, (torch.is_grad_enabled, dispatch_mode_count, is_in_transform))),
             w.not_(plan_has_duals()),
@@ -244,7 +247,7 @@ class SegmentNodes:
         present = [x for x in seeds if x is not None]
         if not present and self._has_function:
             return self._differentiate(ctx.saved_tensors, seeds, NO_GRADIENT)
-        is_plain = all(map(is_plain_input, present))
+        is_plain = all(map(is_plain_tensor, present))
         is_watched = torch.is_grad_enabled() or dispatch_mode_count() or is_in_transform() or is_in_forward_ad()
         if is_watched or not is_plain:
             gradients = self._differentiate(ctx.saved_tensors, seeds, SECOND_ORDER) if present else {}
@@ -305,7 +308,7 @@ class SegmentNodes:
             recording.transcript.play(values, call.states, recording.parts.bases, cutter.cut, positions=part.positions)
             if reason == SECOND_ORDER:
                 self._check_graph(cutter, call, tensors)
-        is_plain = all(x is None or is_plain_input(x) for x in seeds) and not (is_in_transform() or is_in_forward_ad())
+        is_plain = all(x is None or is_plain_tensor(x) for x in seeds) and not (is_in_transform() or is_in_forward_ad())
         if not (torch.is_grad_enabled() and is_plain):
             return cutter.differentiate(self.segment, seeds, creates_graph=torch.is_grad_enabled())
         inputs = [twins.Twin(cutter.leaves[number], anchor) for number, anchor in anchors.items()]
@@ -327,7 +330,7 @@ class SegmentNodes:
     @torch.no_grad()
     def _check_graph(self, cutter: GraphCutter, call: RegionCall, tensors: Sequence[Tensor]) -> None:
         """Compare a recomputed graph with the program, since no version counts a write through ``data`` or NumPy."""
-        seeds = [draw_seed(cutter.roots[n].shape, cutter.roots[n].dtype, n) for n in self.segment.outputs]
+        seeds = [draw_seed(x.shape, x.dtype, n, x.device) for n in self.segment.outputs for x in [cutter.roots[n]]]
         expected = comparison.StepResults({}, self._program.compute(call.sizes, self._restore(tensors), seeds))
         actual = comparison.StepResults({}, cutter.differentiate(self.segment, seeds))
         rough = [number for head, number in self._recording.rough_gradients if head == self._head]

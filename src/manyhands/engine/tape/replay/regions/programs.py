@@ -2,18 +2,17 @@
 
 import collections
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.tape.backends.backend import Backend, ProgramMemory
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.executable import Executable
+from manyhands.engine.tape.compile.program import Program
 from manyhands.engine.tape.ir.instructions import (
     Instruction,
-    PauseInstruction,
     ProgramBuffer,
     TorchCall,
     View,
@@ -26,63 +25,33 @@ from manyhands.engine.tape.lower.rules.products import allow_addend
 Memory = dict[ProgramBuffer, Tensor]
 
 
-class ForwardProgram(Executable):
-    """A forward pass that allocates its ``results``; those whose sizes vary, just before the part that needs them.
-
-    Those that one of the ``outputs`` fills are allocated as that tensor.
-    """
-
-    def __init__(
-        self,
-        code: Sequence[Instruction],
-        arena: Arena,
-        *,
-        threads: int,
-        results: Collection[ProgramBuffer],
-        movable: Collection[ProgramBuffer],
-        outputs: Collection[View] = (),
-    ) -> None:
-        super().__init__(code, arena, threads=threads, movable=[*results, *movable])
-        self.results = results
-        groups = [[buffer for buffer in results if type(buffer.size_B) is int]]
-        waiting = set(results).difference(groups[0])
-        for instruction in code:
-            groups[-1] += (new := waiting & (instruction.reads | instruction.writes))
-            waiting -= new
-            if isinstance(instruction, PauseInstruction):
-                groups.append([])
-        groups[-1] += waiting
-        #: The outputs that are their buffers' tensors.
-        self.whole = {x.buffer: x for x in outputs if x.is_constant and x.size and x.fills_buffer}
-        self._allocations = {part: self._plan_allocation(group) for part, group in enumerate(groups) if group}
-
-    def _plan_allocation(self, buffers: Sequence[ProgramBuffer]) -> Table:
-        program = w.argument(0)
-        views = (self.whole.get(b) or View(b, 0, (b.size_B,), (1,), torch.uint8) for b in buffers)
-        tensors = {view.buffer: plan_empty(view, w.fields(program, Executable).sizes) for view in views}
-        return w.make_table("allocate", ["program"], self.plan_move(program, tensors))
-
-    def run(self, part: int) -> None:
-        """Run one part."""
-        if part in self._allocations:
-            self._allocations[part](self)
-        super().run(part)
-
-    def plan_run(self, part: int, program: Any = None) -> WalkerRow:
-        """Return the row that does what `run` does."""
-        run = super().plan_run(part, program)
-        return w.do(w.call(self._allocations[part], program or self), run) if part in self._allocations else run
+def make_forward_program(
+    backend: Backend,
+    code: Sequence[Instruction],
+    arena: Arena,
+    *,
+    threads: int,
+    results: Collection[ProgramBuffer],
+    movable: Collection[ProgramBuffer],
+    outputs: Collection[View] = (),
+) -> Program:
+    """Return a forward pass that allocates its ``results``; see `Program.allocate_results`."""
+    memory = ProgramMemory(movable=[*results, *movable], passed_out=results)
+    program = backend.make_program(code, arena, memory, threads=threads)
+    program.allocate_results(results, outputs)
+    return program
 
 
-class BackwardProgram(Executable):
+class BackwardProgram:
     """The backward pass of a segment, from ``seeds`` for its outputs to ``gradients`` for its inputs by slot.
 
-    ``outside`` has the buffers of the forward pass, with its parameters and inputs. With ``may_add`` it gets `addends`,
-    for which it changes the code, so no other program may share that.
+    ``outside`` has the buffers of the forward pass, with its inputs and ``parameters``. With ``may_add`` it gets
+    `addends`, for which it changes the code, so no other program may share that.
     """
 
     def __init__(
         self,
+        backend: Backend,
         code: Sequence[Instruction],
         arena: Arena,
         *,
@@ -90,6 +59,7 @@ class BackwardProgram(Executable):
         seeds: Sequence[View],
         gradients: Mapping[int, View],
         outside: set[ProgramBuffer],
+        parameters: set[ProgramBuffer],
         may_add: bool,
     ) -> None:
         self.seeds = seeds
@@ -120,7 +90,9 @@ class BackwardProgram(Executable):
             and (addend := allow_addend(writers[view.buffer], view.buffer))
         }
         movable = self.needs | get_buffers([*seeds, *self._direct.values()]) | {*self.addends.values()}
-        super().__init__(code, arena, threads=threads, kept=counts, movable=movable)
+        passed_in = (self.needs - parameters) | get_buffers(seeds)
+        memory = ProgramMemory(counts, movable, passed_in, get_buffers(self._direct.values()))
+        self.program = backend.make_program(code, arena, memory, threads=threads)
         self._compute = w.make_table("differentiate", ["program", "sizes", "memory", "seeds", "sums"], *self._plan())
 
     def _plan(self) -> Iterator[WalkerRow]:
@@ -136,10 +108,11 @@ class BackwardProgram(Executable):
             buffer = self._direct[number].buffer
             tensors[addend] = w.call(dict.get, sums, number, null)
             tensors[buffer] = w.choose(w.contains(sums, number), w.item(sums, number), tensors[buffer])
-        yield from (self.plan_bind(program, sizes), self.plan_move(program, tensors), self.plan_run(0, program))
+        own = self.program
+        yield from (own.plan_bind(program, sizes), own.plan_move(program, tensors), own.plan_run(0, program))
         yield w.dict_of(
             {
-                number: self.plan_holder(view.buffer) if number in self._direct else self.plan_clone(program, view)
+                number: own.plan_holder(view.buffer) if number in self._direct else own.plan_clone(program, view)
                 for number, view in self.gradients.items()
             }
         )
@@ -150,9 +123,8 @@ class BackwardProgram(Executable):
         """Return the gradients by slot, given the memory that it `needs`. None stands for zeros. Those of some
         `addends` are added to their ``sums``.
         """
-        with self.arena:
+        with self.program.arena:
             try:
-                return self._compute(self, sizes, memory, seeds, sums or {})  # type: ignore[no-any-return]
+                return self._compute(self.program, sizes, memory, seeds, sums or {})  # type: ignore[no-any-return]
             finally:
-                self._tensors.clear()
-                self._holders.clear()
+                self.program.release_all()

@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands.engine.tape.compile.arena import Arena
+from manyhands.engine.tape.compile.program import Program
 from manyhands.engine.tape.defer.bounds import NeedsCut
 from manyhands.engine.tape.ir.calls import END_OF_CHECKPOINT, SlotRole, Transcript, iter_slots
 from manyhands.engine.tape.ir.deferrable import get_name, has_varying_shape
@@ -29,7 +30,7 @@ from manyhands.engine.tape.match.symbols import Symbols
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.replay.check import draw_seed
 from manyhands.engine.tape.replay.playback import Playback, RecordedCode
-from manyhands.engine.tape.replay.regions.programs import BackwardProgram, ForwardProgram
+from manyhands.engine.tape.replay.regions.programs import BackwardProgram, make_forward_program
 from manyhands.engine.tape.replay.regions.segments import GraphCutter, Partition
 
 
@@ -38,10 +39,10 @@ class RegionRecording(RecordedCode):
 
     #: Once it is bound: the tape's calls, their program, and that of each segment's backward pass.
     transcript: Transcript
-    program: ForwardProgram
+    program: Program
     backward: dict[int, BackwardProgram]
     #: Under checkpointing, the program that computes the saved buffers when the backward pass needs them.
-    recomputation: ForwardProgram | None = None
+    recomputation: Program | None = None
 
     def __init__(self, tape: Tape, symbols: Symbols | None, parts: Partition) -> None:
         transcript = tape.transcript
@@ -54,6 +55,8 @@ class RegionRecording(RecordedCode):
         cutter = GraphCutter(parts, playback.values, playback.leaves)
         playback.play_forward(parts.bases, cutter.cut)
         self.segments = cutter.find_segments()
+        if transcript.packed and self.segments:
+            raise UnrecordableStep("one of cuDNN's recurrent layers is in a step that has to be divided")
         forward_length = len(recorder.code)
         #: For each segment, what torch would save for it; see `SavedValues.unpacked`.
         self.saved_by_torch: dict[int, dict[ProgramBuffer, set[int | None]]] = {}
@@ -69,7 +72,9 @@ class RegionRecording(RecordedCode):
         self._seeds = {number: recorder.simplify(view) for number, view in seeds.items()}
         self._sources = sources
         kept = get_buffers([*self.outputs.values(), *sources.values()])
-        movable = get_buffers([*self.given.values(), *seeds.values()])
+        movable = get_buffers(
+            [*(view for n, view in self.given.items() if n not in transcript.packed), *seeds.values()]
+        )
         super().__init__(playback, playback.lower(kept), kept, movable)
 
     def bind(self, tape: Tape, sizes: list[int] | None, arena: Arena, backward_arena: Arena) -> RegionRecording:
@@ -84,24 +89,26 @@ class RegionRecording(RecordedCode):
         _check_independence(backward, outside)
         bound.backward = {
             head: BackwardProgram(
+                tape.backend,
                 code,
                 backward_arena,
                 threads=threads,
                 seeds=[self._seeds[n] for n in segment.outputs],
                 gradients={n: sources[head, n] for n in segment.inputs if (head, n) in sources},
                 outside=outside,
+                parameters={self.given[n].buffer for n in tape.transcript.find_slots(SlotRole.PARAMETER)},
                 may_add=self.find_gradient is not None,
             )
             for (head, segment), code in zip(self.segments.items(), backward, strict=True)
         }
         saved = set().union(*(program.needs for program in bound.backward.values())) - given
         if is_checkpoint := tape.transcript.calls[-1].func is END_OF_CHECKPOINT:
-            bound.recomputation = ForwardProgram(
-                _keep_for(forward, saved), backward_arena, threads=threads, results=saved, movable=given
+            bound.recomputation = make_forward_program(
+                tape.backend, _keep_for(forward, saved), backward_arena, threads=threads, results=saved, movable=given
             )
         results = outputs if is_checkpoint else outputs | saved
-        bound.program = ForwardProgram(
-            forward, arena, threads=threads, results=results, movable=given, outputs=self.outputs.values()
+        bound.program = make_forward_program(
+            tape.backend, forward, arena, threads=threads, results=results, movable=given, outputs=self.outputs.values()
         )
         bound.program.bind(sizes or self._sizes)
         tape.attach(bound.program, self._views, self.symbols)
@@ -123,7 +130,8 @@ class RegionRecording(RecordedCode):
                 view = playback.views[number]
                 dense = View.new(view.shape, view.order, view.dtype)
                 shape, stride = (tuple(map(get_hint, sizes)) for sizes in (dense.shape, dense.stride))
-                seed = with_strides(draw_seed(shape, view.dtype, number), shape, stride, view.dtype)
+                device = view.buffer.device
+                seed = with_strides(draw_seed(shape, view.dtype, number, device), shape, stride, view.dtype, device)
                 seeds.append(recorder.wrap(seed, dense.shape, dense.stride))
                 views[number] = recorder.view_of(seeds[-1])
             saved.unpacked = self.saved_by_torch[head] = {}

@@ -191,7 +191,7 @@ class RegionReplay(ProgramReplay):
         for number in iter_slots(call.arguments):
             if number not in real and (form := self.tape.placeholders.forms.get(number)):  # as in ``expand_as``
                 arguments[number] = torch.empty_strided(
-                    form.shape, [0] * len(form.shape), dtype=form.dtype, device="cpu"
+                    form.shape, [0] * len(form.shape), dtype=form.dtype, device=form.device
                 )
             else:
                 arguments[number] = real.get(number, self.tape.values[number])
@@ -227,7 +227,7 @@ class RegionReplay(ProgramReplay):
             self._check_segments()
         recording.outcome = None
         self.torch_time.factor = 1 if recording.recomputation is None else 4 / 3
-        expected = self.torch_time.measure(lambda: self._play(tape.collect_given()), self.size)
+        expected = self.measure_torch(lambda: self._play(tape.collect_given()))
         rough = expected.gradients if recording.rough_gradients or recording.parts.tail.positions else ()
         self._compare(self._try_hand_over(), expected, self._play, rough)
         self._note_passed_check()
@@ -260,7 +260,9 @@ class RegionReplay(ProgramReplay):
 
     def _draw_seeds(self, head: int) -> list[Tensor]:
         forms = self.tape.placeholders.forms
-        return [draw_seed(forms[n].shape, forms[n].dtype, n) for n in self.recording.segments[head].outputs]
+        return [
+            draw_seed(forms[n].shape, forms[n].dtype, n, forms[n].device) for n in self.recording.segments[head].outputs
+        ]
 
     @torch.no_grad()
     def _run_segments(self) -> dict[tuple[int, int], Tensor]:
