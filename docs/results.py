@@ -210,7 +210,7 @@ HEADLINES: tuple[tuple[str, str, str, Any], ...] = (
     ("a step of [five models](#more-cores) on two cores", "manyhands on one core", "cores", divide("ours 1", "ours 2")),
     ("the same while another program occupies one core", "manyhands on one thread", "cores", "busy"),
     (
-        "a step of [four DDP scripts](#ddp-scripts-on-two-hosts) on two hosts at 1 Gbit/s",
+        "a step of [four DDP scripts](#ddp-scripts-on-two-hosts) on two hosts at 1 Gbit/s, with factors",
         "torchrun on the same hosts",
         "ddp_steps",
         "torchrun / ours",

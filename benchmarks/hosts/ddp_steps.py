@@ -1,7 +1,7 @@
 """The step of four unedited DDP scripts on two one-core hosts, against one such host with the engine and torchrun.
 
 All have the same global batch. They run one after the other, since a shaped link goes on while a process is stopped.
-Ours is `manyhands run --hosts` through sshd. Needs root, transformers and torchvision.
+Ours is `manyhands run --hosts` through sshd, with factors. Needs root, transformers and torchvision.
 
     python -m benchmarks.hosts.ddp_steps [--quick] [--json FILE] [--mbit N] [--round-trip-ms N] [--models NAME,…]
         [--candidates NAME,… | --without-torchrun]
@@ -32,7 +32,7 @@ def time_step(network: Network, candidate: str, model: str, steps: int) -> float
     torchrun = ["torch.distributed.run", "--nnodes=2", f"--master-addr={first.address}", "--master-port=29500"]
     commands = {
         "one host": {first: ["manyhands", "accelerate"]},
-        "ours": {first: ["manyhands", "run", "--hosts=node1,node2"]},
+        "ours": {first: ["manyhands", "run", "--hosts=node1,node2", "--strategy=synchronous(factors=True)"]},
         "torchrun": {host: [*torchrun, f"--node-rank={rank}"] for rank, host in enumerate(network.hosts)},
     }[candidate]
     processes = [

@@ -1,7 +1,7 @@
 """The simulator's estimate of what 2 to 64 one-core hosts gain, for the models of `ddp_steps` at three bandwidths.
 
 Each host has half of that script's batch, whose step is timed here. A gain is the samples of all hosts in a second,
-over those of one. Needs transformers, peft and torchvision.
+over those of one. Two hosts may send factors. Needs transformers, peft and torchvision.
 
     python -m benchmarks.hosts.gains [--quick] [--json FILE]
 """
@@ -54,7 +54,8 @@ def estimate_gains(make: Callable[[], tuple], counts: tuple[int, ...]) -> dict[s
     for name, mbit in RATES_MBIT.items():
         for count in counts:
             cluster = make_hosts({f"host{i}": 1 for i in range(count)}, mbit=mbit * PAYLOAD_SHARE, latency_s=5e-5)
-            task, plan = make_task(batch_size=share * count, steps=2), mh.Plan(shares="equal", engine="native")
+            task = make_task(batch_size=share * count, steps=2)
+            plan = mh.Plan(strategy="synchronous(factors=True)", shares="equal", engine="native")
             result = mh.simulate(task, plan, cluster, compute_s=step_s - update_s, update_s=update_s, sizes=True)
             figures[f"{count} at {name}"] = count * step_s / result.summary.step_s.median
     return figures

@@ -51,7 +51,7 @@ CASES = {
     "gpt-bfloat16": Case("gpt", ("--compress", "bfloat16")),
     "gpt-powersgd": Case("gpt", ("--compress", "powersgd")),
     "gpt-diloco": Case("gpt", ("--strategy", "diloco(inner=16, fragments=2, delay=6, compress='int8')"), 16),
-    "wide": Case("wide", ()),
+    "wide": Case("wide", ("--strategy", "synchronous(factors=True)")),
     "words": Case("words", ()),
     "words-int8": Case("words", ("--compress", "int8")),
 }

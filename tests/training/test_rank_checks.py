@@ -17,6 +17,7 @@ from torch.utils.data import IterableDataset, Subset, TensorDataset
 from manyhands.errors import BadInput
 from manyhands.tasks.data.dataset import Arrays, CollatedDataset
 from manyhands.testing import run_ranks
+from manyhands.training.rank_checks import samples
 from manyhands.training.rank_checks.samples import collect_in_child, find_data_difference
 from manyhands.training.rank_checks.settings import check_same_settings, describe_spec
 
@@ -94,6 +95,22 @@ def test_only_real_differences_of_data_are_found():
     assert {name for name, difference in first.items() if difference} == set(DIFFERENT)
     for name, (_, expected) in DIFFERENT.items():
         assert first[name].startswith(expected)
+
+
+def list_messages(comm):
+    sent, gather = [], samples.all_gather_json
+    dataset = Computed(lambda i: {"income": 7654321 + i, "noise": float(comm.rank) * 1e-9 + 1})
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(samples, "all_gather_json", lambda value, comm: (sent.append(value), gather(value, comm))[1])
+        assert find_data_difference(dataset, comm) is None
+    return sent
+
+
+@pytest.mark.wide
+def test_fields_that_are_equal_on_all_ranks_travel_only_as_a_hash():
+    for sent in run_ranks(list_messages, 2, on="shared", timeout_s=50):
+        assert "7654321" not in str(sent)
+        assert {field for fields in sent[-1].values() for field in fields} == {"['noise']"}
 
 
 def test_read_in_the_child_has_no_side_effects(tmp_path):

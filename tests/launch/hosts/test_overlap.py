@@ -12,6 +12,7 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 STEPS, GRADIENTS_B = 40, 4 * 2**20
+FACTORS = "--strategy=synchronous(factors=True)"
 SCRIPT = f"""
 import os, sys, torch
 from torch import nn
@@ -45,7 +46,7 @@ TRAINED = """
 import manyhands as mh
 data = (x, y), (x[:8], y[:8])
 task = mh.Task(model=model, data=data, loss=nn.MSELoss(), optimizer="sgd(lr=0.001)", batch_size=8, epochs=1)
-result = mh.train(task, mh.Plan(shares="equal", transport=sys.argv[1]))
+result = mh.train(task, mh.Plan(strategy="synchronous(factors=True)", shares="equal", transport=sys.argv[1]))
 result.summary and print("verdict", result.summary.payoff["hosts"])
 loader = []
 """
@@ -76,7 +77,7 @@ def test_rows_and_factors_travel_and_the_run_has_a_verdict(slow_network, tmp_pat
     words = {
         "train": ("torchrun", "--nnodes=2", f"--master-addr={first.address}", "--master-port=29500"),
         "mpi": ("mpiexec", "-hosts", "node1,node2", "-iface", "cable", "-wdir", tmp_path, "-genvnone", sys.executable),
-    }.get(way, ("manyhands", "run", "--hosts=node1,node2"))
+    }.get(way, ("manyhands", "run", "--hosts=node1,node2", FACTORS))
     if way == "train":
         other = slow_network.hosts[1].start(*words, "--node-rank=1", "train.py", "gloo")
         words += ("--node-rank=0",)
@@ -97,7 +98,7 @@ def test_a_loop_goes_on_alone_if_the_host_of_its_factors_is_lost(slow_network):
     (steps := first.disk / "steps").unlink()
     write_script(slow_network, JOINED)
     slow_network.shape(mbit=20)  # so that a step is mostly its exchange
-    process = first.start("manyhands", "run", "--hosts=node1,node2", "train.py")
+    process = first.start("manyhands", "run", "--hosts=node1,node2", FACTORS, "train.py")
     wait_until(lambda: steps.exists() and len(steps.read_text()) > STEPS // 2)
     second.kill()
     out, err = process.communicate(timeout=240)

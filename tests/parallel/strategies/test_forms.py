@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.wide, pytest.mark.skipif(library.load() is None, reaso
 STEPS = 24
 
 
-def start(comm, state=None, *, overlaps=True, compress="none", **options):
+def start(comm, state=None, *, overlaps=True, compress="none", factors=False, **options):
     comm.mesh, comm.overlaps = Mesh(data=comm.size), overlaps
     torch.manual_seed(0)
     model = Net()
@@ -28,7 +28,7 @@ def start(comm, state=None, *, overlaps=True, compress="none", **options):
         model.load_state_dict(state)
     sgd = torch.optim.SGD([x for x in model.parameters() if x.requires_grad], lr=0.02)
     replica = DataReplica(model, sgd, None, comm, common=False, engine="native", **options)
-    return model, Synchronous(update="replicated", compress=compress).start(replica, comm)
+    return model, Synchronous(update="replicated", compress=compress, factors=factors).start(replica, comm)
 
 
 def fit(worker, steps):
@@ -43,10 +43,10 @@ def flatten(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
-def train_three_ways(comm, compress, micro_batches):
+def train_three_ways(comm, compress, micro_batches, allows_factors=False):
     """Return the weights with buckets, after a resume and without buckets, and what the first training has sent."""
     used, before_B = [], comm.counters.sent_B()
-    options = {"compress": compress, "micro_batches": micro_batches}
+    options = {"compress": compress, "micro_batches": micro_batches, "factors": allows_factors}
     with pytest.MonkeyPatch.context() as patch:
         for owner, f in (factors.FactorExchange, factors.FactorExchange._average), (exchange, exchange._average_rows):
             patch.setattr(owner, f.__name__, lambda *args, f=f: (used.append(f.__name__), f(*args))[1])
@@ -83,10 +83,16 @@ def assert_same_training(results, atol):
     ],
 )
 def test_rows_and_factors_send_less_and_resume_exactly(on, size, micro_batches, used, max_share):
-    results = run_ranks(train_three_ways, size, on=on, args=("none", micro_batches))
+    results = run_ranks(train_three_ways, size, on=on, args=("none", micro_batches, True))
     assert_same_training(results, atol=1e-6)
     assert results[0]["used"] == used
     assert results[0]["share"] < max_share
+
+
+def test_factors_are_no_default():
+    results = run_ranks(train_three_ways, 2, on="gloo", args=("none", 1))
+    assert_same_training(results, atol=1e-6)
+    assert results[0]["used"] == ["_average_rows"]
 
 
 @pytest.mark.parametrize(("size", "compress", "atol"), [(2, "int8", 2e-4), (3, "int8", 2e-4), (2, "bfloat16", 0)])

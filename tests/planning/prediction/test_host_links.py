@@ -180,10 +180,12 @@ def list_buckets(model, data, **plan):
 def test_buckets_have_the_bytes_of_rows_and_factors():
     model = nn.Sequential(nn.Embedding(4096, 128), nn.Flatten(), nn.Linear(512, 512, bias=False))
     data = torch.arange(64).view(16, 4), torch.zeros(16, 512)
-    layer, table = list_buckets(model, data)
+    allowed = "synchronous(factors=True)"
+    layer, table = list_buckets(model, data, strategy=allowed)
     assert layer == pytest.approx((8 * (512 + 512) * 4, 2 / 3, 1 / 3))
     assert table == pytest.approx((4096 * 4 + 64 * 128 * 4, 2 / 3, 0))
-    assert list_buckets(model, data, engine="eager")[0] == pytest.approx((512 * 512 * 4, 2 / 3, 0))
+    for plan in {}, {"strategy": allowed, "engine": "eager"}:
+        assert list_buckets(model, data, **plan)[0] == pytest.approx((512 * 512 * 4, 2 / 3, 0))
     assert [x.size_B for x in list_buckets(model, data, compress="bfloat16")] == [512 * 512 * 2, 4096 * 128 * 2]
     assert list_buckets(model, data, compress="top_k") == list_buckets(model, data, strategy="local") == []
 

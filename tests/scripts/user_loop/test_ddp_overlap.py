@@ -49,7 +49,8 @@ def test_replicas_are_equal_and_have_torchs_weights(tmp_path, monkeypatch, count
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]), prepend=":")
     cases = list(CASES)[:count]
     expected = train("torch", cases, workers, engine="eager")
-    actual = train("ours", cases, workers, transport="gloo")  # with which each rank counts as a machine
+    # With this transport each rank counts as a machine.
+    actual = train("ours", cases, workers, transport="gloo", strategy="synchronous(factors=True)")
     used = {}
     for case, ranks in actual.items():
         counts = [{form: int(own.pop(form)) for form in ("stages", "rows", "factors")} for own in ranks]

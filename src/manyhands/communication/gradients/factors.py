@@ -1,7 +1,10 @@
 """Sends what a gradient is computed from, where that is much smaller, and lets each rank compute the others' gradients.
 
-For a linear layer those are its input and its output's gradient (Zhang et al. 2017, arXiv:1706.03292). Only a native
-program can offer them. A rank that records, checks or accumulates has none, and no rank may wait to find that out:
+For a linear layer those are its input and its output's gradient (Zhang et al. 2017, arXiv:1706.03292). They reveal
+samples, so a rank offers them only under ``synchronous(factors=True)``, and one that offers none sends none. Only a
+native program can offer them.
+
+A rank that records, checks or accumulates has none, and no rank may wait to find that out:
 
 - In each step the ranks tell each other the signature of their offer, which covers the kernels, sizes and processor.
 - Once all have had the same one in two steps in a row, they send factors in the following steps.

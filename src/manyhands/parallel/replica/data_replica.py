@@ -212,15 +212,17 @@ class DataReplica(FlatModel):
             for i, lo, hi in split_into_buckets(self.pieces, self.spans, self._bucket_B)
         }
 
-    def open_exchange(self, comm: Communicator) -> GradientExchange:
+    def open_exchange(self, comm: Communicator, *, factors: bool) -> GradientExchange:
         if comm.size < self._comm.size or comm.mesh["data"] < comm.size or not self.has_fixed_storage:
             return GradientExchange(comm, (), (), has_factors=False)
         # More ranks would add factors up in another order than gradients, and a resumed run begins with those.
         parameters = [s.parameter for group in self.spans for s in group]
-        self._exchange = GradientExchange(comm, parameters, find_tables(self.model), has_factors=comm.size == 2)
+        has_factors = factors and comm.size == 2
+        exchange = GradientExchange(comm, parameters, find_tables(self.model), has_factors=has_factors)
+        self._exchange = exchange if has_factors else None
         if self.pieces[0].flat.is_cpu:  # a step is divided into stages if it is watched when it is recorded
             self._watch_buckets()
-        return self._exchange
+        return exchange
 
     def _offer_factors(self, factors: Mapping[int, Factors]) -> Sequence[Factors]:
         return () if self._exchange is None else self._exchange.offer(factors)
@@ -269,7 +271,7 @@ class DataReplica(FlatModel):
         return announcer
 
     def _watch_buckets(self) -> BucketNotifier:
-        listener = self._offer_factors if self._exchange is not None and self._comm.size == 2 else None
+        listener = None if self._exchange is None else self._offer_factors
         self._announcer = self._announcer or BucketNotifier(self.buckets, listener)
         return self._announcer
 

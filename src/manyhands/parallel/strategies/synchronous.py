@@ -10,8 +10,11 @@ of:
                  On shared memory θ exists once and the all-gather is a barrier.
     replicated   all-reduce ḡ; every worker updates everything. Where exchanges can overlap with backward, gradients of
                  several buckets are sent as they become final (Li et al. 2020, arXiv:2006.15704). They count as one
-                 all-reduce for each flat buffer, and bucket by bucket under the purpose ``buckets``. A large table or
-                 layer then travels as rows or factors (`communication.gradients`), and counts with those bytes.
+                 all-reduce for each flat buffer, and bucket by bucket under the purpose ``buckets``. A large table
+                 then travels as rows (`communication.gradients`), and counts with those bytes.
+
+``factors=True`` lets two workers send a large layer's inputs and output gradients instead of its gradient, where that
+is less. The result is the same, but each then receives the other's samples or activations, so it is never a default.
 
 ``aggregate`` replaces the mean by a rule of `robust`: ``synchronous(aggregate=krum(f=1))`` tolerates one worker that
 sends arbitrary values. Every worker then gathers all gradients and updates everything; see `robust.lockstep`.
@@ -58,7 +61,8 @@ from manyhands.parallel.strategies.robust.lockstep import RobustWorker
 @dataclass(frozen=True)
 class Synchronous(CompressibleStrategy, Strategy):
     """All workers average their gradients in every step; options: ``update`` (who applies the mean), ``aggregate`` (the
-    rule that combines gradients), ``compress`` (what is sent instead of gradients).
+    rule that combines gradients), ``compress`` (what is sent instead of gradients), ``factors`` (whether layers' inputs
+    may be sent, which reveals samples).
     """
 
     name: ClassVar[str] = "synchronous"
@@ -75,9 +79,12 @@ class Synchronous(CompressibleStrategy, Strategy):
     update: Literal["auto", "sharded", "replicated"] = "auto"
     aggregate: str = "mean"
     compress: str = "none"
+    factors: bool = False
 
     def __post_init__(self) -> None:
         check_choice("update", self.update, ("auto", "sharded", "replicated"))
+        if not isinstance(self.factors, bool):
+            raise ValueError(f"factors={self.factors!r}: it must be True or False")
         if self.aggregate != "mean":
             object.__setattr__(self, "aggregate", str(self.rule))  # equal rules, equal text
         self._normalize_compress()
@@ -220,7 +227,9 @@ class Synchronous(CompressibleStrategy, Strategy):
             return RobustWorker(replica, comm, self.rule)
         if self.compresses:
             return CompressedWorker(replica, comm, self.compressor)
-        return ShardedWorker(replica, comm) if self.update == "sharded" else ReplicatedWorker(replica, comm)
+        if self.update == "sharded":
+            return ShardedWorker(replica, comm)
+        return ReplicatedWorker(replica, comm, factors=self.factors)
 
 
 class ShardedWorker(Worker):
@@ -250,12 +259,12 @@ class ShardedWorker(Worker):
 class ReplicatedWorker(Worker):
     """All-reduces gradients, in buckets during backward where that is possible, and updates all parameters."""
 
-    def __init__(self, replica: Replica, comm: Communicator) -> None:
+    def __init__(self, replica: Replica, comm: Communicator, *, factors: bool = False) -> None:
         super().__init__(replica, comm)
         self._groups = [comm.get_axis_group(piece.replicated_over) for piece in replica.pieces]
         self._overlap = can_overlap(replica, comm)
         overlapped = dict.fromkeys(self._groups if self._overlap else ())
-        by_group = {group: cast(BucketedReplica, replica).open_exchange(group) for group in overlapped}
+        by_group = {group: cast(BucketedReplica, replica).open_exchange(group, factors=factors) for group in overlapped}
         self._exchanges = [by_group[group] for group in self._groups if by_group]
 
     def step(self, batch: Batch) -> Tensor:

@@ -2,7 +2,8 @@
 
 Tensors in memory are read directly. Any other map-style data set is read in a child process, with the global generators
 seeded equally on all ranks. A field of a sample that differs is read again several times, and counts only if it is
-constant on each rank: otherwise it is augmented from a generator of the data set's own.
+constant on each rank: otherwise it is augmented from a generator of the data set's own. The checksum of a number
+reveals it, so those of single samples are sent only for a field whose hash over all samples differs.
 
 Not compared: streams, which reading may consume; paths; and what fails to load in the child or takes too long.
 """
@@ -11,6 +12,7 @@ import contextlib
 import dataclasses
 import functools
 import gc
+import hashlib
 import json
 import math
 import os
@@ -83,7 +85,7 @@ def find_data_difference(dataset: Any, comm: Communicator) -> str | None:
     if isinstance(dataset, CollatedDataset):
         dataset = dataset.items
     timeout_s = min(MAX_READ_S, comm.timeout_s / 2)
-    own = _compute_checksums(dataset, timeout_s)
+    own = _omit_equal_fields(_compute_checksums(dataset, timeout_s), comm)
     ranks = [{index: _parse(fields) for index, fields in table.items()} for table in all_gather_json(own, comm)]
     for mismatch in _find_mismatches(ranks):
         index, field, rank = mismatch
@@ -101,6 +103,18 @@ def is_path(value: Any) -> bool:
     if not isinstance(value, str):
         return isinstance(value, os.PathLike)
     return (os.sep in value and " " not in value) or os.path.exists(value)
+
+
+def _omit_equal_fields(own: Checksums, comm: Communicator) -> Checksums:
+    """Keep the samples that the other ranks have read too, and of their fields those that differ. Collective."""
+    read = [indices for indices in all_gather_json(list(own), comm) if indices]
+    own = {index: fields for index, fields in own.items() if all(index in indices for indices in read)}
+    columns = {field: [x.get(field) for x in own.values()] for fields in own.values() for field in fields}
+    hashes = {field: hashlib.sha256(repr(column).encode()).hexdigest() for field, column in columns.items()}
+    differing = {
+        field for other in all_gather_json(hashes, comm) for field, x in other.items() if hashes.get(field) != x
+    }
+    return {index: {field: x for field, x in fields.items() if field in differing} for index, fields in own.items()}
 
 
 def _parse(fields: Mapping[str, Sequence[Any]]) -> dict[str, Checksum]:

@@ -21,8 +21,8 @@ class BucketedReplica(Replica, Protocol):
     def buckets(self) -> Mapping[tuple[int, int, int], Sequence[Tensor]]:
         """The parameters of each bucket ``(i, lo, hi)``, in the order in which `gradients` reports them."""
 
-    def open_exchange(self, comm: Communicator) -> GradientExchange:
-        """Return an exchange among the ranks of ``comm`` that knows this model."""
+    def open_exchange(self, comm: Communicator, *, factors: bool) -> GradientExchange:
+        """Return an exchange among the ranks of ``comm`` that knows this model, and may send ``factors``."""
 
 
 def can_overlap(replica: Replica, comm: Communicator) -> bool:

@@ -19,6 +19,7 @@ from manyhands.communication.gradients.factors import do_factors_pay
 from manyhands.engine.tape import MIN_FACTORED_B
 from manyhands.parallel.replica.passes import get_model_arguments
 from manyhands.parallel.strategies.common.compressed import get_compressor
+from manyhands.parallel.strategies.synchronous import Synchronous
 from manyhands.tasks.data import Dataset
 from manyhands.training.plan import ResolvedPlan
 from manyhands.training.plan.engines import EAGER
@@ -70,7 +71,8 @@ def list_bucket_costs(task: Task, plan: ResolvedPlan, model: nn.Module, train: D
     trained = [(x, use) for x, use in zip(model.parameters(), known[samples], strict=True) if x.requires_grad]
     total_B, total_flops = sum(x.nbytes for x, _ in trained), sum(use.flops for _, use in trained)
     tables, share = find_tables(model), task.batch_size / size
-    has_factors = size == 2 and plan.engine != EAGER and plan.micro_batches == 1
+    allows_factors = isinstance(strategy, Synchronous) and strategy.factors
+    has_factors = allows_factors and size == 2 and plan.engine != EAGER and plan.micro_batches == 1
     exchanged_B, bucket_B = count_exchanged_B(plan, model), choose_bucket_B(model.parameters())
     buckets, ready, sent_B, dense_B, rebuild = [], 0.0, 0.0, 0, 0.0
     for x, use in reversed(trained):

@@ -30,7 +30,7 @@ from manyhands.errors import BadInput
 from manyhands.scripts.user_loop.ddp import stops
 from manyhands.scripts.user_loop.ddp.buckets import BucketExchange
 from manyhands.scripts.user_loop.ddp.groups import ScriptGroups
-from manyhands.scripts.user_loop.ddp.options import find_scheme, format_scheme
+from manyhands.scripts.user_loop.ddp.options import allows_factors, find_scheme, format_scheme
 
 if TYPE_CHECKING:
     from manyhands.scripts.user_loop.ddp.rounds import ParameterRounds
@@ -156,7 +156,8 @@ class DataParallelHooks:
         if self._trained.get(parallel) == _list_trained(parallel):  # or another reducer would have other parameters
             resize_buckets(parallel, choose_bucket_B(parallel.parameters()))
         if (engine := sys.modules.get("manyhands.engine.tape")) is not None:
-            engine.mark_early(parallel.parameters(), None if self._compressor else exchange.offer_factors)
+            has_factors = self._compressor is None and allows_factors(self._options)
+            engine.mark_early(parallel.parameters(), exchange.offer_factors if has_factors else None)
 
     def _reject(self, obstacle: str) -> None:
         if self._scheme:

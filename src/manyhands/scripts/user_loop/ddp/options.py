@@ -31,7 +31,7 @@ def find_scheme(options: Mapping[str, Any]) -> tuple[Strategy | None, Compressor
     if strategy.supports_ddp:
         plan = Plan(workers=2, **{name: options[name] for name in ("strategy", "compress") if name in options})
         return resolve(plan, PlanEnvironment(cores=2)).plan.strategy, None
-    if strategy != parse_strategy("synchronous"):
+    if strategy != parse_strategy("synchronous") and not allows_factors(options):
         raise BadInput(
             f"strategy={options['strategy']} for a script that uses torch.distributed: it takes synchronous, local or "
             f"diloco. {MOVE_ADVICE}; or leave the option out.{format_library_advice()}"
@@ -42,6 +42,15 @@ def find_scheme(options: Mapping[str, Any]) -> tuple[Strategy | None, Compressor
             "the optimizer is the script's. Use e.g. top_k(ratio=0.01)."
         )
     return None, None if compressor.name == "none" else compressor
+
+
+def allows_factors(options: Mapping[str, Any]) -> bool:
+    """Return whether the user has allowed ranks to send the inputs of layers, and so their samples."""
+    if "strategy" not in options:
+        return False
+    from manyhands.training.plan import parse_strategy
+
+    return parse_strategy(options["strategy"]) == parse_strategy("synchronous(factors=True)")
 
 
 def format_scheme(options: Mapping[str, Any]) -> str:
