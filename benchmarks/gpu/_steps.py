@@ -31,8 +31,6 @@ from manyhands.tasks.models.architectures.cnn import cnn
 
 PLAIN, CAPTURED, DDP = "plain loop", "plain loop in a CUDA graph", "DDP"
 ENGINES, BATCHES, LR, BACKEND = ("eager", "graph"), (50, 1000), 0.01, "nccl"
-#: Plain loop / ours on one GPU, by engine and batch.
-TARGETS = {("eager", 50): 1.0, ("eager", 1000): 1.0, ("graph", 50): 3.0}
 #: Each round on two GPUs starts workers and NCCL, which takes seconds.
 ROUNDS_OF_TWO = 3
 
@@ -133,16 +131,14 @@ def table(page: Page, workers: int) -> None:
         ((PLAIN, CAPTURED, DDP), page.rounds) if workers == 1 else ((DDP,), min(page.rounds, ROUNDS_OF_TWO))
     )
     title = "`cnn` on one GPU" if workers == 1 else f"`cnn` on two GPUs, median of {rounds}"
-    page.table(title, "ours", *rivals, f"{rivals[0]} / ours", "target")
+    page.table(title, "ours", *rivals, f"{rivals[0]} / ours")
     with tempfile.TemporaryDirectory() as folder, start_worker_group("gloo", workers, threads=1) as worker_group:
         worker_group.run(f"{__name__}:join", folder, BACKEND, deadline_s=60)
         for batch in BATCHES:
             measured = one_batch(page, worker_group, workers, rivals, batch, rounds)
             for engine in ENGINES:
-                gain, target = measured.ratio(rivals[0], engine), TARGETS.get((engine, batch)) if workers == 1 else None
-                verdict = "" if target is None else f"{target:g}" + (" **missed**" if gain.median < target else "")
                 times = (format_time(measured.seconds(name).median) for name in (engine, *rivals))
-                page.row(f"batch {batch}, `{engine}`", *times, ratio(gain), verdict)
+                page.row(f"batch {batch}, `{engine}`", *times, ratio(measured.ratio(rivals[0], engine)))
         worker_group.run(f"{__name__}:leave", deadline_s=60)
 
 

@@ -1,6 +1,6 @@
 """The part of ``make gpu`` that puts published gains of GPUs beside those measured here.
 
-The papers had other hardware and sizes, so their figures are no targets. On a GPU our convolutions are cuDNN's; with
+The papers had other hardware and sizes, so their figures only give a scale. On a GPU our convolutions are cuDNN's; with
 cuDNN switched off, torch uses im2col and a matrix product, as Caffe did. Loops over samples include Python's time.
 """
 

@@ -10,13 +10,15 @@ from typing import Any
 FOLDER = Path(__file__).resolve().parents[1] / "results"
 
 
-def store(name: str, machine: Mapping[str, Any], figures: Mapping[str, Mapping[str, Any]]) -> None:
+def store(
+    name: str, machine: Mapping[str, Any], figures: Mapping[str, Mapping[str, Any]], folder: Path | None = None
+) -> None:
     """Replace a stored result. ``machine`` is from `describe_machine`, and ``figures`` are by row and quantity."""
     head = {key: machine[key] for key in ("command", "commit", "processor", "cores")}
     head |= {"date": machine["date"][:10], "torch": machine["versions"]["torch"]}
     rows = [f"  {_dump(row)}: {_dump(_round(values))}" for row, values in figures.items()]
     lines = [*(f" {_dump(key)}: {_dump(value)}," for key, value in head.items()), ' "figures": {', ",\n".join(rows)]
-    (FOLDER / f"{name}.json").write_text("\n".join(["{", *lines, " }", "}", ""]), encoding="utf-8")
+    ((folder or FOLDER) / f"{name}.json").write_text("\n".join(["{", *lines, " }", "}", ""]), encoding="utf-8")
 
 
 def load(name: str) -> dict[str, Any]:

@@ -153,7 +153,7 @@ def _iter_descendants(pid: int) -> Iterator[int]:
 
 
 def alternate(
-    commands: Mapping[str, Command], *, timeout_s: float = TIMEOUT_S, waits: bool = True
+    commands: Mapping[str, Command], *, timeout_s: float = TIMEOUT_S, waits: bool = True, slice_s: float = SLICE_S
 ) -> dict[str, Timing]:
     """Run the commands in turns until all have ended. Without ``waits``, they do not call `wait_for_rivals`."""
     with contextlib.ExitStack() as stack:
@@ -164,6 +164,6 @@ def alternate(
             for runner in running:
                 if runner.numbers[_STAGE] == stage:
                     factor = runner.command.expected_s / shortest_s if stage or not waits else 1
-                    runner.run_slice(SLICE_S * factor, timeout_s)
+                    runner.run_slice(slice_s * factor, timeout_s)
             runners = {name: x for name, x in runners.items() if not x.has_lost(runners.get(x.command.rival))}
         return {name: runner.finish() for name, runner in runners.items()}
