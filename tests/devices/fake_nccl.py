@@ -1,6 +1,8 @@
-"""A fake for torch's NCCL backend: gloo moves the bytes, under the rules of ProcessGroupNCCL.cpp.
+"""A fake for torch's NCCL backend: gloo moves the bytes, under the rules of torch 2.16's ProcessGroupNCCL.
 
-- Tensors are dense, contiguous and on the current GPU.
+- It connects in its constructor, on ``device_id`` or else on the GPU whose index is its rank modulo their number.
+  `OlderProcessGroupNCCL`, as in torch 2.11, takes no device and uses that of its first tensor.
+- Tensors are dense, contiguous and on that GPU, which is the current one.
 - Collectives and grouped messages share one stream; single messages have one for each pair of ranks. A stream does one
   thing after the other, and a send ends only when it is received (NCCL's buffers hide that for small messages).
 - Tags are ignored, and a receive names its sender.
@@ -48,7 +50,8 @@ class ProcessGroupNCCL:
     class Options:
         _timeout = timedelta(minutes=10)
 
-    def __init__(self, store, rank, size, options):
+    def __init__(self, store, rank, size, options, device_id=None):
+        self._device = torch.device("cuda", rank % torch.cuda.device_count()) if device_id is None else device_id
         gloo = dist.ProcessGroupGloo
         own = gloo._Options()
         own._devices, own._timeout = [gloo.create_device(hostname="127.0.0.1")], LIMIT
@@ -56,11 +59,11 @@ class ProcessGroupNCCL:
         self.options, self._group, self._streams = options, None, {}
 
     def allreduce(self, tensors):
-        _check(tensors)
+        self._check(tensors)
         return self._on("group", lambda: [self._gloo.allreduce(tensors)])
 
     def broadcast(self, tensors, options):
-        _check(tensors)
+        self._check(tensors)
         return self._on("group", lambda: [self._gloo.broadcast(tensors, options)])
 
     def barrier(self):
@@ -89,13 +92,23 @@ class ProcessGroupNCCL:
     def shutdown(self):
         self._end("shutdown")
 
+    def _check(self, tensors):
+        (x,) = tensors
+        if x.device != torch.device("cuda", torch.cuda.current_device()) or x.is_sparse:
+            raise ValueError(f"Tensors must be CUDA and dense, and on this rank's GPU; this one is on {x.device}")
+        if not x.is_contiguous():
+            raise ValueError("Tensors must be contiguous")
+        self._device = self._device or x.device
+        if x.device != self._device:
+            raise RuntimeError(f"This backend is bound to device {self._device}, but got a tensor on {x.device}")
+
     def _end(self, how):
         ENDINGS.append(how)
         for stream in self._streams.values():
             stream.put(None)
 
     def _message(self, start, tensors, peer):
-        _check(tensors)
+        self._check(tensors)
         if self._group is None:
             return self._on(peer, lambda: [start(tensors, peer, 0)])
         self._group.append(lambda: start(tensors, peer, 1))
@@ -110,6 +123,12 @@ class ProcessGroupNCCL:
         return work
 
 
+class OlderProcessGroupNCCL(ProcessGroupNCCL):
+    def __init__(self, store, rank, size, options):
+        super().__init__(store, rank, size, options)
+        self._device = None
+
+
 def _run(stream):
     for start, work in iter(stream.get, None):
         try:
@@ -120,15 +139,7 @@ def _run(stream):
         work.over.set()
 
 
-def _check(tensors):
-    (x,) = tensors
-    if x.device != torch.device("cuda", torch.cuda.current_device()) or x.is_sparse:
-        raise ValueError(f"Tensors must be CUDA and dense, and on this rank's GPU; this one is on {x.device}")
-    if not x.is_contiguous():
-        raise ValueError("Tensors must be contiguous")
-
-
 def install():
     """Replace torch's backend, for the rest of this process."""
-    dist.ProcessGroupNCCL = ProcessGroupNCCL
+    dist.ProcessGroupNCCL = dist.ProcessGroupNCCL2 = ProcessGroupNCCL
     dist.is_nccl_available = lambda: True

@@ -13,7 +13,7 @@ from manyhands.errors import BadInput, DeadlineExceeded
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.training.run import get_device
 from tests.devices.fake_cuda import GPUS
-from tests.devices.fake_nccl import ENDINGS
+from tests.devices.fake_nccl import ENDINGS, OlderProcessGroupNCCL
 from tests.devices.runs import layers, stand_in_only, train
 
 GPUS_NEEDED = 2
@@ -44,6 +44,25 @@ def exchange(member):
 
 def test_simultaneous_tagged_and_empty_messages_are_delivered(gpus):
     assert on_ranks(exchange, transport="nccl") == [[12, 11], [2, 1]]
+
+
+def sum_on_swapped_gpus(member, folder, is_older):
+    as_launched(member, folder, local_ranks=(1, 0))
+    if is_older:
+        dist.ProcessGroupNCCL = OlderProcessGroupNCCL
+    comm = NcclCommunicator.join_launcher(timeout_s=20)
+    x = torch.ones(1, device="cuda")
+    comm.all_reduce(x).wait()
+    comm.split_with_mesh(comm.mesh).all_reduce(x).wait()
+    comm.barrier()
+    comm.close()
+    return str(x.device), float(x)
+
+
+@stand_in_only
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_group_connects_on_the_gpu_of_its_worker_and_not_on_that_of_its_rank(gpus, is_older, tmp_path):
+    assert on_ranks(sum_on_swapped_gpus, tmp_path, is_older) == [("cuda:1", 4), ("cuda:0", 4)]
 
 
 def wait_in_vain(member, folder, sums_before):

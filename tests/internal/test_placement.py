@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from manyhands._internal.host import placement
 from manyhands._internal.host.placement import divide_cores
 from manyhands._internal.host.system import Core
 from tests.machines import MACHINES
@@ -34,6 +35,18 @@ def test_shares_on_each_machine(name, nodes, workers, threads):
 def test_each_worker_gets_fast_cores():
     shares = divide_cores(make_cores([1.0] * 4 + [0.3] * 4), 2, 2)
     assert [[core.cpus[0] for core in share] for share in shares] == [[0, 1, 4, 5], [2, 3, 6, 7]]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux binds workers")
+@pytest.mark.parametrize(("nodes", "expected"), [(1, {2, 3, 6, 7}), (2, set(range(8)))])
+def test_a_worker_with_a_gpu_is_not_held_on_one_of_several_nodes(nodes, expected, monkeypatch):
+    bound = []
+    monkeypatch.setattr(placement, "_divided", set())
+    monkeypatch.setattr(placement.system, "list_linux_cores", lambda _: make_cores([1.0] * 4, nodes))
+    monkeypatch.setattr(os, "sched_setaffinity", lambda _, cpus: bound.append(set(cpus)))
+    placement.take_share(range(8), rank=1, size=2, threads=2)
+    placement.leave_node()
+    assert (len(bound[0]), bound[-1]) == (4, expected)
 
 
 @pytest.mark.slow

@@ -1368,6 +1368,23 @@ def test_a_generators_state_has_room_for_another():
         assert torch.equal(torch.Generator().set_state(state).get_state(), generator.get_state())
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere no script forks")
+@pytest.mark.parametrize("has_driver", [False, True])
+def test_a_divided_gpu_is_noticed_without_starting_cuda(has_driver, monkeypatch, tmp_path):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "MIG-1,MIG-2")
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    monkeypatch.setattr(torch.cuda, "device_count", pytest.fail)
+    monkeypatch.setattr(torch_compat.devices, "_DRIVER_FILES", [tmp_path if has_driver else tmp_path / "missing"])
+    assert compat.has_gpu() == has_driver
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="CUDA may have started")
+def test_a_function_can_wait_for_the_start_of_cuda(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "_queued_calls", [])
+    compat.call_when_cuda_starts(pytest.fail)
+    assert [call for call, _ in torch.cuda._queued_calls] == [pytest.fail]
+
+
 def test_every_name_has_a_test():
     names = set()
     for node in STATEMENTS:

@@ -2,6 +2,8 @@
 
 import torch
 
+from manyhands._internal.host import placement
+
 
 def select_gpu(local_rank: int) -> int:
     """Return the index of the GPU for a rank of this host, and make it the current one: ``"cuda"`` then means it.
@@ -10,4 +12,5 @@ def select_gpu(local_rank: int) -> int:
     """
     index = local_rank % torch.cuda.device_count()
     torch.cuda.set_device(index)
+    placement.leave_node()
     return index

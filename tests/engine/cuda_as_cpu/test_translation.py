@@ -231,9 +231,8 @@ def test_a_script_can_log_nvidia_smi(monkeypatch, tmp_path, has_shell):
 def test_a_real_gpu_is_reported_once_as_unused(acceleration, capsys, monkeypatch):
     acceleration.close()
     assert "GPU" not in capsys.readouterr().err or torch.cuda.is_available()
-    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    as_in_a_child = mock.patch.object(torch.cuda, "device_count", return_value=1)
-    with mh.accelerate(cuda_as_cpu=True), as_in_a_child, runtime.report_unused_gpu():
+    monkeypatch.setattr(runtime, "has_gpu", lambda: True)
+    with mh.accelerate(cuda_as_cpu=True), runtime.report_unused_gpu():  # the second as in a child
         assert torch.ones(1).cuda().is_cpu
     monkeypatch.setenv("RANK", "1")
     mh.accelerate(cuda_as_cpu=True).close()

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 from manyhands._internal.grouping import group_by
 from manyhands._internal.host import system
 from manyhands._internal.host.system import Core
+from manyhands._internal.host.variables import set_variables
 
 #: The variables that make an OpenMP runtime bind its threads.
 BINDING_VARIABLES = "OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY"
@@ -30,14 +31,9 @@ def _is_binding_refused() -> bool:
     return os.environ.get("OMP_PROC_BIND", "").lower() == "false"
 
 
-@contextlib.contextmanager
-def hide_binding() -> Iterator[None]:
+def hide_binding() -> contextlib.AbstractContextManager[None]:
     """Load OpenMP for forked workers inside the block. It would otherwise fix the same CPUs for the threads of all."""
-    hidden = {name: os.environ.pop(name) for name in BINDING_VARIABLES if name in os.environ}
-    try:
-        yield
-    finally:
-        os.environ.update(hidden)
+    return set_variables(dict.fromkeys(BINDING_VARIABLES))
 
 
 def read_allowed_cpus(pid: int = 0) -> frozenset[int]:
@@ -99,7 +95,18 @@ def take_share(cpus: Collection[int], rank: int, size: int, threads: int) -> Non
 
 def make_room(threads: int) -> None:
     """Give up this worker's share if it is too small for a new number of threads."""
-    if _divided and not is_binding_requested() and threads > len(os.sched_getaffinity(0)):
+    if _divided and threads > len(os.sched_getaffinity(0)):
+        _give_up_share()
+
+
+def leave_node() -> None:
+    """Give up the share of a worker that uses a GPU if there are several NUMA nodes: the GPU may hang on another."""
+    if _divided and len({core.node for core in system.list_linux_cores(frozenset(_divided))}) > 1:
+        _give_up_share()
+
+
+def _give_up_share() -> None:
+    if not is_binding_requested():
         for thread in os.listdir("/proc/self/task"):
             with contextlib.suppress(OSError):  # it has ended
                 os.sched_setaffinity(int(thread), _divided)

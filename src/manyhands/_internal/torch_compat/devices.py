@@ -1,7 +1,8 @@
-"""What has to know that torch's factories are replaced, and where torch insists on a GPU."""
+"""What has to know that torch's factories are replaced, where torch insists on a GPU, and when CUDA starts."""
 
 import array
 import ctypes
+import os
 import sys
 from collections.abc import Callable, Collection, Mapping
 from types import FrameType
@@ -35,6 +36,24 @@ COMPILER_LOOKUP = "torch._dynamo.trace_rules", "load_object"
 COMPILER_ATTRIBUTE = "torch._dynamo.variables.misc:PythonModuleVariable", "var_getattr tp_getattro_impl"
 #: Those through which it traces the methods of tensors.
 COMPILER_METHOD = "torch._dynamo.variables.tensor:TensorVariable", "call_method"
+#: What NVIDIA's driver creates on Linux, under WSL and on Jetson.
+_DRIVER_FILES = "/dev/nvidiactl", "/dev/dxg", "/dev/nvmap"
+_DETECTION = "noticing a GPU before CUDA starts"
+_count_by_nvml = find("cuda._device_count_nvml", _DETECTION, fallback=lambda: -1)
+#: Takes a function, and calls it once this process uses CUDA.
+call_when_cuda_starts: Callable[[Callable[[], None]], None] = find(
+    "cuda._lazy_call", _DETECTION, fallback=lambda _: None
+)
+
+
+def has_gpu() -> bool:
+    """Return whether there is a GPU, without starting CUDA: a script may yet fork, or choose its devices.
+
+    ``device_count`` asks CUDA itself where NVML has no answer, as for the parts of a divided GPU.
+    """
+    if sys.platform == "linux" and torch.version.cuda and _count_by_nvml() < 0:
+        return any(map(os.path.exists, _DRIVER_FILES))
+    return torch.cuda.device_count() > 0
 
 
 def load_factory_tables() -> None:

@@ -18,7 +18,7 @@ from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner, get_owner, ite
 from manyhands._internal.host.cpus import get_processor_name
 from manyhands._internal.host.process_memory import get_peak_B, get_resident_B
 from manyhands._internal.host.quota import get_usable_memory_B
-from manyhands._internal.torch_compat.devices import mark_constant
+from manyhands._internal.torch_compat.devices import has_gpu, mark_constant
 from manyhands.engine.cuda_as_cpu.callers import count, find_caller, is_script
 
 #: That of the first GPUs with bfloat16.
@@ -231,7 +231,7 @@ def start_process(original: Callable[..., None], self: Any, /, args: Any, *other
 def report_unused_gpu() -> Iterator[None]:
     """Say so if there is a real GPU, unless another rank or a parent process does. CUDA is not started for that."""
     is_first = os.environ.get("RANK", "0") == "0" and _NOTICE_VARIABLE not in os.environ
-    if not (is_first and torch.cuda.device_count()):
+    if not (is_first and has_gpu()):
         yield
         return
     sys.stderr.write("manyhands: this machine has a GPU, which --cuda-as-cpu leaves unused. Omit it to train there.\n")

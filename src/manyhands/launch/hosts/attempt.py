@@ -233,7 +233,8 @@ class HostAttempt:
                 arguments=[job.command, *job.get_host_arguments(host.relocated)],
                 folder=host.facts.folder,
                 import_paths=[] if host.is_in_place else job.inputs.import_paths,
-                defaults=data_folder | ({"NCCL_SOCKET_IFNAME": interface} if interface else {}),
+                # Without "=", NCCL takes the name for a prefix.
+                defaults=data_folder | ({"NCCL_SOCKET_IFNAME": f"={interface}"} if interface else {}),
             )
             answers.append((host, answer))
         for host, answer in answers:

@@ -61,7 +61,17 @@ class NcclCommunicator(TorchCommunicator):
         )
         options = dist.ProcessGroupNCCL.Options()
         set_options_timeout(options, WATCHDOG_TIMEOUT)
-        return dist.ProcessGroupNCCL(self._store, self.rank, self.size, options)
+        if dist.ProcessGroupNCCL is not getattr(dist, "ProcessGroupNCCL2", None):
+            return dist.ProcessGroupNCCL(self._store, self.rank, self.size, options)
+        # That of torch 2.16 connects at once, and without a device would guess one from the rank in this group.
+        self._wait_before_connecting()
+        return dist.ProcessGroupNCCL(self._store, self.rank, self.size, options, device_id=self._device)
+
+    def _wait_before_connecting(self) -> None:
+        """Wait for all ranks once, with our deadline. NCCL waits for them without one while it connects."""
+        if not self._used:
+            self._used = True
+            self._barrier()
 
     def _check_own_gpus(self) -> None:
         """Raise on all ranks if two have the same GPU. Compare UUIDs, as ranks may number their GPUs differently."""
@@ -89,9 +99,7 @@ class NcclCommunicator(TorchCommunicator):
     @property
     def _backend(self) -> Any:
         backend = super()._backend
-        if not self._used:  # NCCL connects in its first collective, and waits there for all ranks without a deadline
-            self._used = True
-            self._barrier()
+        self._wait_before_connecting()  # in older torch, NCCL connects in its first collective
         return backend
 
     def _allocate(self, numel: int, dtype: torch.dtype, common: bool) -> Tensor:

@@ -7,14 +7,16 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
-from unittest.mock import patch
 from urllib.parse import urlparse
 
 import torch
 from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
+from manyhands._internal.host import placement
 from manyhands._internal.host.process_memory import tune_allocator
+from manyhands._internal.host.variables import set_variables
+from manyhands._internal.torch_compat.devices import call_when_cuda_starts, has_gpu
 from manyhands._internal.torch_compat.distributed import DDP_ENTRY
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engine.autostart.record import read_options, update_record
@@ -51,14 +53,11 @@ def attach(*, may_join: bool, notes: str, port: int = 0, owner: int | None = Non
     update_record(torchrun=json.dumps({"may_join": may_join, "notes": notes, "port": port, "owner": rank.number}))
     if read_options().get("allocator") != "plain":
         tune_allocator()
-    if not (may_join or _USE_CPU in os.environ or _has_accelerator()):
+    call_when_cuda_starts(placement.leave_node)
+    has_accelerator = has_gpu if torch.version.cuda else torch.accelerator.is_available
+    if not (may_join or _USE_CPU in os.environ or has_accelerator()):
         _requests.add(_USE_CPU)
         os.environ[_USE_CPU] = "True"
-
-
-def _has_accelerator() -> bool:
-    """Return whether there is a GPU, without starting CUDA: the script may yet fork, or choose its devices."""
-    return torch.cuda.device_count() > 0 if torch.version.cuda else torch.accelerator.is_available()
 
 
 class _ScriptRank:
@@ -145,7 +144,7 @@ class _ScriptRank:
 
 def _initialize_and_wait(initialize: Callable[..., None], /, *args: Any, **options: Any) -> None:
     """Make `init_process_group` wait for all ranks: gloo fails if one closes the group while another still connects."""
-    with patch.dict(os.environ, TORCH_DIST_INIT_BARRIER="1"):  # not for later groups, which some ranks may skip
+    with set_variables({"TORCH_DIST_INIT_BARRIER": "1"}):  # not for later groups, which some ranks may skip
         initialize(*args, **options)
 
 
