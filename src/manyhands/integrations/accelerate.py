@@ -11,11 +11,9 @@ weights and worker 0's optimizer; the state of a relaxed strategy or a compresso
 """
 
 import contextlib
-import os
 import socket
 from collections.abc import Iterator, Sequence
 from typing import Any
-from unittest.mock import patch
 
 import accelerate
 import torch
@@ -25,6 +23,7 @@ from accelerate.utils import recursively_apply, send_to_device
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from manyhands._internal.host.variables import set_variables
 from manyhands._internal.patching import patch_attribute
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.files.barrier import has_other_hosts
@@ -46,9 +45,7 @@ class Accelerator(accelerate.Accelerator):
     def __init__(self, *args: Any, **options: Any) -> None:
         #: What `mh.join` has returned.
         self.worker = join()
-        with patch.dict(os.environ):
-            for name in _LAUNCHER_VARIABLES:
-                os.environ.pop(name, None)
+        with set_variables(dict.fromkeys(_LAUNCHER_VARIABLES)):
             super().__init__(*args, **options)
         self._check_arguments()
         hosts = self._gather_objects(socket.gethostname())
