@@ -1,4 +1,4 @@
-"""A fake for CUDA graphs and for the count of GPU memory, on top of `fake_cuda`. As in CUDA:
+"""A fake for a script's own CUDA graphs and for the count of GPU memory, on top of `fake_cuda`. As in CUDA:
 
 - A capture records operators with the memory that they use. It has no effect: what it wrote is put back, and its
   results are NaN until the first replay.
@@ -9,7 +9,6 @@ Streams and the sharing of memory between graphs are not simulated.
 """
 
 import contextlib
-from collections import Counter
 from types import SimpleNamespace
 from unittest import mock
 
@@ -22,7 +21,6 @@ from torch.utils._pytree import tree_map_only
 from tests.devices.fake_cuda import CPU, GPUS, _device, _tensors
 
 #: How many "captures" and "replays" this process has made.
-GRAPHS = Counter()
 MEMORY_B = 16 * 10**9
 
 
@@ -45,7 +43,6 @@ class CUDAGraph:
     def replay(self):
         if self.operators is None:
             raise RuntimeError("Called CUDAGraph::replay without a preceding successful capture.")
-        GRAPHS["replays"] += 1
         with _unobserved(), torch.enable_grad():  # without gradients, the CPU's LSTM keeps nothing for backward
             for func, args, kwargs, results in self.operators:
                 for kept, new in zip(results, _tensors(func(*args, **kwargs)), strict=True):
@@ -104,7 +101,6 @@ def graph(cuda_graph, pool=None, stream=None, capture_error_mode="global"):
     ):
         yield
     cuda_graph.operators = recorder.finish()
-    GRAPHS["captures"] += 1
 
 
 def _allocated_B(device="cuda"):

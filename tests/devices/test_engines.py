@@ -1,9 +1,9 @@
 """The engines ``graph`` and ``compiled`` on a GPU."""
 
+import os
 import random
 from unittest import mock
 
-import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -11,10 +11,12 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
-from manyhands.engine import compiled, cuda_graph
-from manyhands.errors import BadInput, ManyhandsError
-from tests.devices.fake_graphs import GRAPHS
+from manyhands.engine import compiled
+from manyhands.engine.tape.backends.graph_program import GraphProgram
+from manyhands.errors import BadInput
+from manyhands.training.plan import engines
 from tests.devices.runs import assert_same_model, cases, layers, normed, stand_in_only, train, train_and_resume
+from tests.engine.tape.fake_gpu import use_fake_gpu
 
 GPUS_NEEDED = 1
 
@@ -78,6 +80,10 @@ def gathered_loss(outputs, target):
     return F.cross_entropy(mh.gather(outputs), mh.gather(target))
 
 
+def count_graph_runs():
+    return mock.patch.object(GraphProgram, "run", autospec=True, side_effect=GraphProgram.run)
+
+
 X, Y = torch.rand(70, 64, generator=torch.Generator().manual_seed(0)), torch.arange(70) % 10
 CAPTURED = {
     "dropout and batch norm": {"model": noisy, "optimizer": "adam"},
@@ -100,13 +106,31 @@ CAPTURED = {
 
 @cases(CAPTURED, quick={"dropout and batch norm"})
 def test_graphs_learn_what_eager_learns(gpus, case):
-    options, replay = {"steps": 5} | CAPTURED[case], torch.cuda.CUDAGraph.replay
-    with mock.patch.object(torch.cuda.CUDAGraph, "replay", autospec=True, side_effect=replay) as replays:
+    options = {"steps": 12} | CAPTURED[case]
+    with mock.patch.dict(os.environ, MANYHANDS_RECORD="always"), count_graph_runs() as runs:
         result = train(engine="graph", **options)
     expected = train(**options)
-    assert replays.call_count >= 2 * 4
+    assert runs.call_count >= 4 or gpus == "stand-in"  # which is a mode, so no step is followed under it
     assert_same_model(result, expected, gpus)
     assert result.summary.train_loss == pytest.approx(expected.summary.train_loss, rel=1e-3)
+
+
+@cases(CAPTURED, quick={"dropout and batch norm"})
+def test_the_fake_gpu_learns_what_eager_learns(case, monkeypatch):
+    monkeypatch.setenv("MANYHANDS_RECORD", "always")
+    options = {"steps": 8, "device": "cpu"} | CAPTURED[case]
+    expected = train(**options)
+    monkeypatch.setattr(engines, "find_engine_problems", lambda *_: [])
+    with use_fake_gpu(), count_graph_runs() as runs:
+        assert_same_model(train(engine="graph", **options), expected, "stand-in")
+    assert runs.call_count >= 4
+
+
+@stand_in_only
+def test_auto_takes_graphs_only_if_they_are_asked_for(gpus):
+    assert train(engine="auto").plan.engine == "eager"
+    with mock.patch.dict(os.environ, MANYHANDS_GRAPHS="1"):
+        assert train(engine="auto").plan.engine == "graph"
 
 
 TEAMS = {
@@ -131,90 +155,31 @@ def then(function):
     return {"model": lambda: LinearThenFunction(function)}
 
 
-UNCAPTURABLE = {
-    r"host \(bool": then(lambda _, y: y if y.sum() > 0 else -y),
-    "by a mask": then(lambda _, y: y + y[y > 0].sum()),
-    "draws random": then(lambda _, y: y * random.random()),
-    "numbers on the host": then(lambda _, y: y * torch.rand(())),
-    "copies values": then(lambda _, y: y * torch.tensor([2.0], device=y.device)),
-    "attribute calls": then(lambda m, y: setattr(m, "calls", m.calls + 1) or y),
-    "attribute shift": then(lambda m, y: setattr(m, "shift", m.shift + 1) or y),
-    "use_reentrant": then(lambda m, y: checkpoint(m.spare, y, use_reentrant=True)),
-    "activation checkpointing": then(lambda m, y: checkpoint(nn.Dropout(), m.spare(y), use_reentrant=False)),
-    "LSTM with dropout": {"model": stacked_rows},
-    "tensor on the host": {"loss": lambda outputs, y: pick_labels(outputs, y, None)},
-    "by a list": then(lambda _, y: y + y[:, [0, 2]].sum()),
-    "indexes by": then(zero_columns),
-    "gaussian_nll_loss": {
-        "loss": lambda outputs, y: F.gaussian_nll_loss(outputs[:, 0], y.float(), outputs[:, 1].exp())
-    },
-    "repeat_interleave": then(lambda _, y: y + y[:, 0].repeat_interleave(y[:, 0].argsort()).sum()),
-    "draw only once": {"model": lambda: drawing(random.Random(0))},
-    "random numbers on": {"model": lambda: drawing(np.random.default_rng(0))},
-    "pass draws": then(lambda _, y: y * torch.rand((), generator=torch.Generator())),
-    "has hooks": {"model": hooked},
+#: Python and hooks that a graph alone would freeze, and calls that it cannot hold.
+UNUSUAL = {
+    "branch on a value": then(lambda _, y: y if y.sum() > 0 else -y),
+    "mask": then(lambda _, y: y + y[y > 0].sum()),
+    "numbers of the host": then(lambda _, y: y * torch.rand(())),
+    "copy from the host": then(lambda _, y: y * torch.arange(10).to(y.device)),
+    "counter": then(lambda m, y: setattr(m, "calls", m.calls + 1) or y / m.calls),
+    "replaced buffer": then(lambda m, y: setattr(m, "shift", m.shift + 1) or y / m.shift),
+    "reentrant checkpoint": then(lambda m, y: checkpoint(m.spare, y, use_reentrant=True)),
+    "checkpoint": then(lambda m, y: checkpoint(nn.Dropout(), m.spare(y), use_reentrant=False)),
+    "stacked LSTM with dropout": {"model": stacked_rows},
+    "index on the host": {"loss": lambda outputs, y: pick_labels(outputs, y, None)},
+    "list as an index": then(zero_columns),
+    "own generator": {"model": lambda: drawing(random.Random(0))},
+    "hook": {"model": hooked},
     "named terms": {"loss": lambda outputs, y: {"fit": F.cross_entropy(outputs, y)}},
-    "sparse": {"model": "factorisation", "data": "ratings", "loss": "squared_error"},
+    "wait": then(lambda _, y: torch.cuda.synchronize() or y),
+    "edited weights": {"model": lambda: Decaying(64, 10)},
 }
 
 
-@cases(UNCAPTURABLE, quick={r"host \(bool", "draws random", "attribute calls"})
-def test_uncapturable_models_are_rejected_before_the_run(gpus, case):
-    with pytest.raises(BadInput, match=f"engine=graph with model .*{case}.*Use engine=auto or eager"):
-        train(engine="graph", **UNCAPTURABLE[case])
-
-
-@pytest.mark.slow
-def test_weights_that_forward_edits_are_edited_once_in_each_step(gpus):
-    options = {"steps": 5, "model": lambda: Decaying(64, 10)}
+@cases(UNUSUAL, quick={"counter"})
+def test_any_model_learns_what_eager_learns(gpus, case):
+    options = {"steps": 8} | UNUSUAL[case]
     assert_same_model(train(engine="graph", **options), train(**options), gpus)
-
-
-@pytest.mark.slow
-def test_torch_takes_over_if_only_the_gpu_shows_the_reason(gpus):
-    options = {"steps": 4, **then(lambda _, y: y * torch.arange(10).to(y.device))}
-    with mock.patch.object(cuda_graph.log, "warning") as warning:
-        assert_same_model(train(engine="graph", **options), train(**options), gpus)
-    assert ["copies values" in call.args[1] for call in warning.call_args_list] == [True]
-
-
-@pytest.mark.slow
-@stand_in_only
-def test_a_capture_that_fails_ends_the_run_with_its_cause(gpus):
-    with pytest.raises(ManyhandsError, match=r"cannot be captured .*not permitted.*Use engine=eager"):
-        train(engine="graph", **then(lambda _, y: torch.cuda.synchronize() or y))
-
-
-def graphed(model):
-    for parameter in model.cuda().parameters():
-        parameter.grad = torch.zeros_like(parameter)
-    return cuda_graph.GraphedForward(model, None, lambda inputs, _: model(inputs["x"]).sum())
-
-
-@pytest.mark.slow
-@stand_in_only
-def test_the_number_of_graphs_is_bounded(gpus):
-    model = nn.Linear(1, 1)
-    forward, sizes = graphed(model), [*range(1, cuda_graph.MAX_CAPTURED_SHAPES + 3)] * 3
-    GRAPHS.clear()
-    for size in sizes:
-        forward({"x": torch.ones(size, 1, device="cuda")}, None).backward()
-    assert (GRAPHS["captures"], GRAPHS["replays"]) == (
-        2 * cuda_graph.MAX_CAPTURED_SHAPES,
-        4 * cuda_graph.MAX_CAPTURED_SHAPES,
-    )
-    assert model.weight.grad.item() == sum(sizes)
-
-
-@pytest.mark.slow
-def test_a_replaced_buffer_a_changed_setting_and_another_mode_are_noticed(gpus):
-    model = LinearThenFunction(lambda m, y: y + m.shift + m.training + m.calls)
-    forward, x = graphed(model), X.cuda()
-    changes = lambda: setattr(model, "shift", model.shift + 1), lambda: setattr(model, "calls", 5)
-    for change in (model.train, *changes, model.eval):
-        change()
-        for _ in range(2):
-            assert forward({"x": x}, None).item() == pytest.approx(model(x).sum().item())
 
 
 def test_capture_computes_nothing_and_replay_reuses_memory(gpus):

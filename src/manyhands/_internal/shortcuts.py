@@ -30,7 +30,6 @@ SHORTCUTS = (
     "widening",
     "compile",
     # Following a step
-    "graphs",
     "shared_code",
     "openers",
     "stock_jumps",

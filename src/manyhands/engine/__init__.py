@@ -1,6 +1,6 @@
 """Makes one worker's step faster. Start with `acceleration`, which is `mh.accelerate`.
 
-tape/          records a training step, and replays it as a native program
+tape/          records a training step, and replays it as a native program or as CUDA graphs
 patches/       native updates, clipping and single layers, in the place of torch's
 chain/         runs a plain ``nn.Sequential`` without a recording
 operators/     the C++ library, its bindings, and the drop-in layers of ``mh.operators``
@@ -22,6 +22,6 @@ engines = Registry(
         "eager": "manyhands.engine.eager:EagerEngine",
         "native": "manyhands.engine.native:NativeEngine",
         "compiled": "manyhands.engine.compiled:CompiledEngine",
-        "graph": "manyhands.engine.cuda_graph:CudaGraphEngine",
+        "graph": "manyhands.engine.graph:GraphEngine",
     },
 )

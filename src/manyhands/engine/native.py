@@ -49,7 +49,6 @@ from manyhands.engine.patches.layers import stop_stage_layers, use_native_layers
 from manyhands.engine.tape.follow import support
 from manyhands.engine.tape.follow.follower import Follower
 from manyhands.engine.tape.follow.single_calls.products import find_unhooked_gradient
-from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.replay.gradients import GradientBuffers
 from manyhands.tasks.models.losses import CrossEntropy, SquaredError, TorchSumLoss
 from manyhands.tasks.models.pretrained import is_pretrained
@@ -83,26 +82,38 @@ class NativeEngine(Engine):
         """Return the program for ``model``; its layers are read at the first batch. `stop_native_engine` undoes it."""
         if library.load() is None:
             return Program(model)
-        stop_native_engine(model)
+        cleanup = open_cleanup(model)
         blocks = NativeBlocks(model, find_unhooked_gradient)
         if runs_in_blocks(model):
             blocks.attach_model(model)
             return Program(model, blocks=blocks)
-        cleanup = _CLEANUPS[model] = contextlib.ExitStack()
         evaluator = NativeEvaluator(model)
         step = NativeStep(model, loss, evaluator, cleanup)
-        if obstacle := "a module is compiled" if has_compiled_module(model) else support.find_obstacle():
-            log.warning("engine=native: steps are not recorded, since %s", obstacle)
-            return Program(model, step, evaluator)
-        evaluator.blocks = blocks
-        views = {p: p.grad for p in model.parameters()}
-        follower = Follower(GradientBuffers(views.get), on_reason=_log_reason)
-        cleanup.callback(follower.close)
+        follower = start_follower(model, self.name, cleanup)
+        evaluator.blocks = None if follower is None else blocks
         return Program(model, step, evaluator, follower=follower)
 
 
+def open_cleanup(model: nn.Module) -> contextlib.ExitStack:
+    """Stop the model's earlier engine; return the stack that the next `stop_native_engine` closes."""
+    stop_native_engine(model)
+    return _CLEANUPS.setdefault(model, contextlib.ExitStack())
+
+
+def start_follower(model: nn.Module, engine: str, cleanup: contextlib.ExitStack) -> Follower | None:
+    """Return a follower that writes into the model's present gradients, or None if no step can be recorded."""
+    if obstacle := "a module is compiled" if has_compiled_module(model) else support.find_obstacle():
+        log.warning("engine=%s: steps are not recorded, since %s", engine, obstacle)
+        return None
+    views = {p: p.grad for p in model.parameters()}
+    on_reason = functools.partial(log.info, "engine=%s: torch computes a step, since %s", engine)
+    follower = Follower(GradientBuffers(views.get), on_reason=on_reason)
+    cleanup.callback(follower.close)
+    return follower
+
+
 def stop_native_engine(model: nn.Module) -> None:
-    """Undo `NativeEngine.start`, and free the recorded programs."""
+    """Undo the start of the native or the graph engine, and free the recorded programs."""
     stop_blocks(model)
     stop_stage_layers(model)
     if (cleanup := _CLEANUPS.pop(model, None)) is not None:
@@ -121,10 +132,6 @@ def lower_step(model: nn.Module, loss: Any, inputs: Any) -> tuple[LoweredModel, 
         return lowered, lower_loss(loss, logarithms=lowered.logarithms)
     except (TypeError, ValueError) as error:
         raise UnsupportedModel(str(error)) from error
-
-
-def _log_reason(reason: Reason) -> None:
-    log.info("engine=native: torch computes a step, since %s", reason)
 
 
 class NativeStep:

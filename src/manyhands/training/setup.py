@@ -102,7 +102,7 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
     make_replica = partition_model(model, plan, task, splits.train, comm, initial)
     if plan.recompute and not cut.is_partitioned:
         recompute_layers(model)
-    allows_any_shape = not cut.is_partitioned and plan.engine in ("eager", "native")
+    allows_any_shape = not cut.is_partitioned and plan.engine in ("eager", "native", "graph")
     model.to(device)
     loss = losses.build(task.loss, device=device)
     labeled_logits = None

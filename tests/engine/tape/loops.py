@@ -45,17 +45,28 @@ class Model(nn.Module):
         return self.second(F.dropout(self.norm(self.first(x)) + torch.ones(len(x), 1))).view(len(x), 2, 3)[:, 1]
 
 
+def use_gpu():
+    """Make all later tensors on the GPU, without a mode that the engine would have to follow."""
+    with warnings.catch_warnings(action="ignore"):
+        torch.set_default_tensor_type(torch.cuda.FloatTensor)
+    torch.backends.cudnn.deterministic, torch.backends.cudnn.allow_tf32 = True, False
+
+
+def get_generator():
+    return torch.cuda.default_generators[0] if torch.empty(0).is_cuda else torch.default_generator
+
+
 @functools.cache
 def get_large_layers():
     """Return layers of sizes at which the engine takes native kernels for single calls. All loops share them."""
-    with torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(1)
+    with torch.random.fork_rng(devices=[0] if torch.empty(0).is_cuda else []):
+        get_generator().manual_seed(1)
         layers = nn.Module()
         layers.wide = nn.Linear(2048, 2048)
         layers.gru = nn.GRU(32, 32, 2, batch_first=True, dropout=0.25)
         layers.conv = nn.Conv2d(64, 64, 3, padding=1, bias=False)
         layers.encoder = nn.TransformerEncoderLayer(WIDTH, 2, 8, batch_first=True).eval()
-        layers.table = nn.Embedding.from_pretrained(torch.from_numpy(torch.randn(50_000, WIDTH).numpy()))
+        layers.table = nn.Embedding.from_pretrained(torch.as_tensor(torch.randn(50_000, WIDTH).cpu().numpy()))
         layers.noise = torch.randn(4, 64, 16, 16)
     return layers.requires_grad_(False)
 
@@ -248,7 +259,7 @@ def align(loop, a, b):
 
 
 def export(loop, a, b):
-    loop.arrays.append(a.detach().numpy())
+    loop.arrays.append(loop.export(a))
     return b * float(np.tanh(loop.arrays[-1]).mean())
 
 
@@ -514,7 +525,7 @@ EVENTS = {
     "edit input by NumPy": lambda loop, a: halve(loop.offset_array),
     "replace input's data": lambda loop, a: setattr(loop.gate, "data", torch.rand(WIDTH)),
     "edit batch": lambda loop, a: loop.x[0].zero_(),
-    "edit batch by NumPy": lambda loop, a: halve(loop.x.detach().numpy()),
+    "edit batch by NumPy": lambda loop, a: halve(loop.export(loop.x)),
     "edit weight by NumPy": lambda loop, a: halve(loop.weight_array),
     "edit weight's data": lambda loop, a: loop.model.first.weight.data.mul_(0.9),
     "switch dropout": lambda loop, a: loop.model.stock.train(not loop.model.stock.training),
@@ -704,19 +715,24 @@ class Loop:
     `REBINDINGS`, each with its steps.
     """
 
-    def __init__(self, body, rows=(4,), accumulates=False, ending=("none", ()), rebinding=("", ())):
-        torch.default_generator.manual_seed(0)
+    def __init__(self, body, rows=(4,), accumulates=False, ending=("none", ()), rebinding=("", ()), device="cpu"):
+        self.device, self.generator = device, get_generator()
+        self.generator.manual_seed(0)
         self.body, self.rows, self.accumulates, self.ending = body, rows, accumulates, ending
         self.rebinding, self.earlier = rebinding, None
         self.model, self.large = Model(), get_large_layers()
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02, momentum=0.5)
         self.offset_array = np.ones(WIDTH, np.float32)
-        self.offset = torch.from_numpy(self.offset_array)
+        self.offset = torch.from_numpy(self.offset_array) if device == "cpu" else torch.ones(WIDTH)
         self.gate = torch.ones(WIDTH)
-        self.weight_array = self.model.second.weight.detach().numpy()
-        self.statistics_array = self.model.norm.running_mean.numpy()
+        self.weight_array = self.export(self.model.second.weight)
+        self.statistics_array = self.export(self.model.norm.running_mean)
         self.kept, self.retained, self.arrays, self.heads, self.seen = [], [], [], [], []
         self.marked = weakref.WeakValueDictionary()
+
+    def export(self, x):
+        """Return an array that shares the tensor's memory, which on a GPU no array does."""
+        return x.detach().numpy() if self.device == "cpu" else x.detach().to("cpu", copy=True).numpy()
 
     def keep(self, x):
         self.kept.append(x)
@@ -731,7 +747,7 @@ class Loop:
         self.seen.append([f"step {self.step}: {form}", [] if x is None else x.tolist()])
 
     def read_generator(self):
-        self.seen.append([f"step {self.step}: generator {zlib.crc32(torch.default_generator.get_state().numpy())}", []])
+        self.seen.append([f"step {self.step}: generator {zlib.crc32(self.generator.get_state().numpy())}", []])
 
     def compute_loss(self):
         results = [self.x, self.x, self.model.first(self.x) + self.offset]
@@ -762,7 +778,7 @@ class Loop:
         try:
             loss = self.keep(self.compute_loss())
             ENDINGS[ending](self, loss) if self.step in steps else loss.backward()
-        except (RuntimeError, ValueError, IndexError) as error:
+        except (RuntimeError, ValueError, IndexError, TypeError) as error:
             self.seen.append([f"step {self.step}: {type(error).__name__} {str(error)[:40]}", []])
             self.optimizer.zero_grad()  # how far backward came depends on the threads that made its nodes
         self.read_generator()
@@ -789,6 +805,8 @@ class Loop:
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
+    if "gpu" in sys.argv:
+        use_gpu()
     for line in sys.stdin:
         seen = Loop(**json.loads(line)).run()
         assert "manyhands" not in sys.modules

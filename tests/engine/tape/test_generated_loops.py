@@ -1,6 +1,6 @@
 """Generated loops, in which new things happen at late steps, observe what they do in a process without manyhands.
 
-A longer run: ``python -m tests.engine.tape.test_generated_loops COUNT SEED``.
+A longer run: ``python -m tests.engine.tape.test_generated_loops COUNT SEED [interpreter | fake | gpu]``.
 """
 
 import collections
@@ -13,10 +13,11 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from hypothesis import HealthCheck, given, reject, seed, settings
+from hypothesis import HealthCheck, assume, given, reject, seed, settings
 from hypothesis import strategies as st
 
 import manyhands as mh
+from manyhands._internal.graph_switch import turn_graphs_on
 from manyhands._internal.torch_compat.modes import list_function_modes
 from manyhands.engine.tape.follow import boundaries
 from manyhands.engine.tape.ir import functions
@@ -25,6 +26,7 @@ from manyhands.engine.tape.replay import recording
 from tests import guards
 from tests.engine.tape import loops
 from tests.engine.tape.databases import without_budget, without_periodic_checks
+from tests.engine.tape.fake_gpu import use_fake_gpu, use_interpreter
 from tests.engine.tape.loops import CHOICES, CONTEXTS, DIVISIONS, ENDINGS, EVENTS, OPERATIONS, RETENTIONS, STEPS, Loop
 from tests.engine.tape.programs import needs_library
 from tests.torch_versions import EXPORT_OBSTACLE, IS_OLD_TORCH
@@ -51,6 +53,8 @@ BY_TORCH = {
     *DIVISIONS,
     *(name for name in EVENTS if not name.startswith(("read", "keep", "set", "refer"))),
 }
+#: A GPU ends the process at a bad index. The others' draws depend on values, which the fake GPU cannot follow.
+NOT_ON_GPU = {"catch_bad_index", "rrelu", "poisson"}
 ORDINARY = [name for name in OPERATIONS if name not in BY_TORCH]
 
 late_steps = st.integers(1, STEPS - 1).flatmap(lambda n: st.sampled_from([[n], ALWAYS[n:], ALWAYS[n::2]]))
@@ -98,8 +102,10 @@ generated_loops = st.fixed_dictionaries(
 )
 
 
-def start_plain_process():
-    return subprocess.Popen([sys.executable, loops.__file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+def start_plain_process(*words):
+    return subprocess.Popen(
+        [sys.executable, loops.__file__, *words], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    )
 
 
 @pytest.fixture(scope="module")
@@ -147,7 +153,7 @@ def check_loop(plain, *, checks=False, appears=False, unrolls=False, **descripti
     return acceleration.report()
 
 
-def check_generated_loops(plain, count, number=0):
+def check_generated_loops(plain, count, number=0, device="cpu"):
     """Check ``count`` loops; return how many loops and steps were native."""
     totals = collections.Counter()
 
@@ -155,6 +161,8 @@ def check_generated_loops(plain, count, number=0):
     @settings(max_examples=count, deadline=None, database=None, suppress_health_check=list(HealthCheck))
     @given(generated_loops)
     def check(description):
+        assume(device == "cpu" or not {name for name, *_ in description["body"]} & NOT_ON_GPU)
+        description = description | {"device": device}
         try:
             native = check_loop(plain, **description).native_steps
         except AssertionError as error:
@@ -360,6 +368,33 @@ def test_a_model_may_get_other_tensors(plain, name, middle, rows):
     assert check_loop(plain, body=body, rows=rows, rebinding=(name, [3, 6])).native_steps >= STEPS - 2
 
 
+def check_on_backend(count, number, backend="native"):
+    """Check generated loops on a backend. That of a real GPU changes this process for good."""
+    if backend == "gpu":
+        loops.use_gpu()
+    context = {"native": contextlib.nullcontext, "interpreter": use_interpreter, "fake": use_fake_gpu}
+    with start_plain_process(backend) as process, context.get(backend, turn_graphs_on)():
+        return check_generated_loops(
+            process, int(count), int(number), "cpu" if backend in ("native", "interpreter") else "gpu"
+        )
+
+
+@pytest.mark.wide
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("count", [20, pytest.param(500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("backend", ["interpreter", "fake"])
+def test_generated_loops_equal_plain_torch_on_other_backends(backend, count):
+    totals = check_on_backend(count, 0, backend)
+    assert totals["native_steps"] > totals["steps"] / 3
+
+
+@pytest.mark.gpu
+@pytest.mark.slow
+@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
+@pytest.mark.parametrize("number", range(10))
+def test_generated_loops_equal_plain_torch_on_a_gpu(number):
+    subprocess.run([sys.executable, "-m", __name__, "30", str(number), "gpu"], check=True, timeout=300)
+
+
 if __name__ == "__main__":
-    with start_plain_process() as process:
-        sys.stdout.write(f"{dict(check_generated_loops(process, *map(int, sys.argv[1:])))}\n")
+    sys.stdout.write(f"{dict(check_on_backend(*sys.argv[1:]))}\n")

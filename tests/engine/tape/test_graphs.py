@@ -15,6 +15,7 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 import manyhands as mh
+from manyhands._internal.graph_switch import turn_graphs_on
 from manyhands.engine.tape import backends
 from manyhands.engine.tape.backends import graphs, pool
 from manyhands.engine.tape.backends.graph_program import GraphProgram
@@ -33,7 +34,7 @@ STEPS = 24
 def real_gpu():
     if not torch.cuda.is_available():
         pytest.skip("needs a CUDA device")
-    with torch.backends.cudnn.flags(enabled=True, deterministic=True, allow_tf32=False):
+    with turn_graphs_on(), torch.backends.cudnn.flags(enabled=True, deterministic=True, allow_tf32=False):
         yield backends.find_gpu(torch.device("cuda", 0))
 
 

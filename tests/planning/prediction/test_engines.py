@@ -1,6 +1,5 @@
 """Tests of ``engine=auto``: native for every float32 model, without side effects on the user's objects."""
 
-import dataclasses
 import logging
 import random
 from types import SimpleNamespace
@@ -230,16 +229,6 @@ def test_a_stored_native_run_of_a_users_forward_keeps_its_engine(tmp_path):
     (tmp_path / "plan.toml").write_text('[plan]\nworkers = 1\nengine = "native"\n')
     assert decided(task, Plan(workers=1), resumed=tmp_path).plan.engine == "native"
     assert decided(task, Plan(workers=1, engine="native"), resumed=tmp_path).plan.engine == "native"
-
-
-def test_only_graphs_skip_a_users_model_or_loss():
-    plain, own = build_perceptron(4), Reader()
-    assert not engine_choice.skips_user_code("graph", SMALL, plain)
-    assert engine_choice.skips_user_code("graph", SMALL, own)
-    assert engine_choice.skips_user_code("graph", dataclasses.replace(SMALL, loss=lambda y, _: y.sum()), plain)
-    assert not engine_choice.skips_user_code("native", SMALL, own)
-    plain.register_forward_hook(lambda *_: None)
-    assert engine_choice.skips_user_code("graph", SMALL, plain)
 
 
 class Failing(torch.nn.Linear):

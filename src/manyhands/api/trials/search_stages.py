@@ -209,7 +209,6 @@ class SearchStages:
             return [EAGER]
         context = self._given
         possible = [name for name in ENGINES if not find_engine_problems(name, plan, plan.mesh, plan.device)]
-        possible = [name for name in possible if not engine_choice.skips_user_code(name, context.task, context.model)]
         for name in possible:
             if (name, plan.device) not in self._refusals:
                 refusal = engine_choice.find_engine_problem(

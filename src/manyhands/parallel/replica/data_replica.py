@@ -167,7 +167,7 @@ class DataReplica(FlatModel):
         self._is_small_native = engine == "native" and is_small and not self._tables
         # Whether the loss's weight is computed before the forward pass, since torch's calls cost more while a follower
         # watches. A user's count may depend on the forward pass.
-        self._counts_first = engine == "native" and not (
+        self._counts_first = engine in ("native", "graph") and not (
             loss is None or isinstance(loss, UserLoss) or is_user_loss(loss)
         )
         self._buffer_tables: list[Mapping[str, Any]] = []
@@ -220,7 +220,8 @@ class DataReplica(FlatModel):
         has_factors = factors and comm.size == 2
         exchange = GradientExchange(comm, parameters, find_tables(self.model), has_factors=has_factors)
         self._exchange = exchange if has_factors else None
-        if self.pieces[0].flat.is_cpu:  # a step is divided into stages if it is watched when it is recorded
+        # A step is divided into stages if it is watched when it is recorded.
+        if self.pieces[0].flat.is_cpu or self._follower is not None:
             self._watch_buckets()
         return exchange
 
@@ -412,7 +413,7 @@ class DataReplica(FlatModel):
             if k == m - 1 and not counts_itself and not self._whole_batch.is_used:
                 last_pass(loss, count)
             self._backward(objective)
-            del result, objective  # a CUDA graph cannot be captured while an earlier pass's nodes are alive
+            del result, objective
         if counts_itself:
             count = self._whole_batch.count(count)
             for i, piece in enumerate(self.pieces):

@@ -89,8 +89,9 @@ def join(
     and ``engine`` may differ. Optimizers' options are compared at the first `prepare` that has an optimizer. Samples
     behind a `DistributedSampler` are not compared, and a loader prepared after the first step only warns.
 
-    Float32 models on the CPU use the engine of `accelerate` until the worker closes; ``engine="native"`` logs the
-    reason for each fallback. PyTorch also computes the steps of ``manyhands check``, and on several workers those with
+    Models use the engine of `accelerate` until the worker closes; ``engine="native"`` logs the reason for each
+    fallback, and ``"graph"`` turns on CUDA graphs.
+    PyTorch also computes the steps of ``manyhands check``, and on several workers those with
     a partitioned model, `gather`, BatchNorm over the global batch, ``torch.autograd.grad`` by parameters, or loss terms
     that need different weights (a masked mean plus a plain one).
 

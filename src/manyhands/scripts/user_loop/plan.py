@@ -69,5 +69,5 @@ def _find_problems(plan: ResolvedPlan) -> Iterator[Problem]:
         yield make_problem(
             "compress", "the choice is made before the model exists.", "Name a scheme, e.g. compress=int8."
         )
-    if plan.engine not in ("auto", "eager", "native", "compiled"):
+    if plan.engine not in ("auto", "eager", "native", "graph", "compiled"):
         yield make_problem("engine", "such an engine computes the loss, too.", _USE_TRAIN_HINT)

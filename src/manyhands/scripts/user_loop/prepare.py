@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from manyhands._internal.graph_switch import turn_graphs_on
 from manyhands._internal.patching import patch_attribute, wrap_method, wrap_module_call
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, BatchNormBase, call_override, plain_call
 from manyhands._internal.torch_compat.optimizers import STEP_UNSCALES
@@ -42,6 +43,7 @@ from manyhands.scripts.user_loop.step.unprepared import UnpreparedOptimizers
 from manyhands.tasks.optim import optimizers
 from manyhands.tasks.optim.update_rules import is_supported_by_server
 from manyhands.training.plan import PlanEnvironment, resolve
+from manyhands.training.plan.engines import FOLLOWING_ENGINES
 from manyhands.training.plan.validation import WORKER_STATISTICS
 from manyhands.training.rank_checks.settings import (
     RankSettings,
@@ -193,13 +195,15 @@ class PreparedObjects:
                 self.native.adopter.add_model(model)
 
     def _start_native_steps(self) -> NativeSteps | None:
-        if self._plan.engine not in ("auto", "native") or self._coordinator.split:
+        if self._plan.engine not in FOLLOWING_ENGINES or self._coordinator.split:
             return None
         if obstacle := support.find_obstacle():
-            is_asked_for = self._plan.engine == "native" or library.load() is not None
+            is_asked_for = self._plan.engine != "auto" or library.load() is not None
             level = logging.WARNING if is_asked_for and self._comm.rank == 0 else logging.DEBUG
             log.log(level, "engine=%s: torch computes the steps, since %s", self._plan.engine, obstacle)
             return None
+        if self._plan.engine == "graph":
+            self._hooks.enter_context(turn_graphs_on())
         native = NativeSteps(self._coordinator)
         self._hooks.callback(native.adopter.close)
         return native
@@ -250,7 +254,7 @@ class PreparedObjects:
         if self.native is not None:
             self.native.adopter.add_optimizer(optimizer, connect, self.unprepared.idle_hooks)
         else:
-            if self._plan.engine in ("auto", "native"):
+            if self._plan.engine in FOLLOWING_ENGINES:
                 enter(use_native_update(optimizer))
             enter(connect())
         learner = coordinator.learners[-1]

@@ -50,6 +50,7 @@ from manyhands.scripts.user_loop.step_times import LoopReport
 from manyhands.scripts.user_loop.survival import PartialResults, restart_for
 from manyhands.training.json_collectives import all_gather_values
 from manyhands.training.plan import PlanEnvironment, ResolvedPlan
+from manyhands.training.plan.engines import FOLLOWING_ENGINES
 
 _PARTIAL_SUMS = (
     "each worker gets a part of the loader, so a sum over it covers only that part. worker.sum(total) gives the whole, "
@@ -110,7 +111,7 @@ class LoopWorker:
         self._saves = checkpoints.SaveContext(self.coordinator, others, str(self.device), self._progress.out)
         self._sent_before_B = self._count_sent_B()
         closing.enter_context(intercept_backward(self.coordinator.backward))
-        if plan.engine in ("auto", "native") and self._prepared.native is None:
+        if plan.engine in FOLLOWING_ENGINES and self._prepared.native is None:
             closing.enter_context(use_native_clipping())
         closing.enter_context(intercept_total_norm(self.coordinator.prepare_clipping))
         if comm.size > 1 and not self.coordinator.split:

@@ -66,11 +66,9 @@ class Plan:
     without sign votes, robust aggregation or a partitioned model. ``auto`` starts equal, also after a resume; streams,
     GPUs and simulated stragglers reject it. ``hosts`` stays equal with GPUs, BatchNorm or ready-made batches.
 
-    **Engines.** ``auto`` is ``eager`` for other dtypes and devices than float32 on a CPU, for compiled or scripted
-    modules, in simulations, and without the C++ library. ``graph`` captures up to eight batch shapes, and captures
-    again when a module's attribute changes. Since other Python values stay as captured, `search` tries it only without
-    custom model or loss code. It rejects hooks, activation checkpointing, stacked recurrent layers with dropout,
-    ``flatten_parameters()``, host indices (``x[:, [0, 2]]``) and reads such as ``.item()``.
+    **Engines.** On a CPU, ``auto`` is ``eager`` for other dtypes than float32, for compiled or scripted modules, in
+    simulations, and without the C++ library. On a GPU it is ``graph`` with ``MANYHANDS_GRAPHS=1``, and else ``eager``.
+    ``graph`` is the engine of `accelerate`: your Python runs in every step, and torch computes what no graph can hold.
 
     **On GPUs**, point-to-point messages (pipelines, gossip) go through the host over gloo. Tensor data within a quarter
     of the free memory stays on the GPU; other batches are pinned and prefetched. Plain ``synchronous`` steps with SGD,

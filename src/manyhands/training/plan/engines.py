@@ -6,6 +6,7 @@ Whether an engine can compute the user's model is decided by the engine itself o
 
 from dataclasses import replace
 
+from manyhands._internal.graph_switch import are_graphs_on
 from manyhands._internal.registry import import_object
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput
@@ -17,6 +18,10 @@ from manyhands.training.plan.partitioning import build_cut
 AUTO = "auto"
 #: Plain torch, which works with every plan.
 EAGER = "eager"
+#: What ``native`` is on the CPU, on a GPU.
+GRAPH = "graph"
+#: The engines that follow the steps of a user's own loop.
+FOLLOWING_ENGINES = (AUTO, "native", GRAPH)
 
 
 def choose_plan_engine(plan: Plan, mesh: Mesh, device: str, facts: PlanEnvironment, problems: ProblemList) -> str:
@@ -24,6 +29,9 @@ def choose_plan_engine(plan: Plan, mesh: Mesh, device: str, facts: PlanEnvironme
 
     ``auto`` is always ``eager`` in a simulation, so that its result does not depend on the machine.
     """
+    if plan.engine == AUTO and device == "cuda":
+        has_graphs = are_graphs_on() and facts.nodes is None and not find_engine_problems(GRAPH, plan, mesh, device)
+        return GRAPH if has_graphs else EAGER
     if plan.engine == AUTO:
         # Between hosts, a pipeline has to beat one host's native engine.
         asked = replace(plan, engine="native") if mesh["pipeline"] > 1 and facts.has_several_hosts else plan
@@ -63,7 +71,7 @@ def find_engine_problems(engine: str, plan: Plan, mesh: Mesh, device: str) -> Pr
         )
     if engine == "native" and device == "cuda":
         problems.add(f"{asked} on cuda", "this engine runs only on the CPU.", f"{cure}, or device=cpu.")
-    if engine == "graph" and device != "cuda":
+    if engine == GRAPH and device != "cuda":
         problems.add(f"{asked} on {device}", "CUDA graphs run only on a GPU.", f"{cure}, or device=cuda.")
     return problems
 

@@ -285,7 +285,7 @@ def choose_batch_norm(plan: Plan, mesh: Mesh, strategy: Strategy, facts: PlanEnv
     if not strategy.averages_gradients or build_cut(plan, mesh, strategy).is_partitioned:
         rule = "all workers have to run the whole model at the same time."
         fix = "Use strategy=synchronous on a mesh with only a data axis, with shard=0 or 1."
-    elif plan.engine not in (AUTO, "eager", "native"):
+    elif plan.engine not in (AUTO, "eager", "native", "graph"):
         rule, fix = f"engine={plan.engine} cannot exchange statistics within a step.", "Use engine=auto."
     elif facts.nodes is not None:
         rule, fix = "simulated workers do not exchange statistics.", "Use batch_norm=worker."

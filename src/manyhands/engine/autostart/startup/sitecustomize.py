@@ -265,6 +265,7 @@ class ScriptProcess:
     def _start_engine(self) -> None:
         from torch.nn import Module
 
+        from manyhands._internal import graph_switch
         from manyhands.engine.acceleration import accelerate
         from manyhands.engine.autostart.children import TrainingProcess
         from manyhands.engine.autostart.compiler_import import CompilerImport
@@ -273,6 +274,8 @@ class ScriptProcess:
         from manyhands.engine.operators.common.class_swap import is_replaceable
 
         is_replaceable(Module())  # imports the operators now, rather than at the first call of a model
+        if self._record.get("engine") == "graph":
+            os.environ[graph_switch.VARIABLE] = "1"
         handle = accelerate()
         if not handle.report().obstacle:
             sys.meta_path.insert(0, ImportWatcher(CompilerImport()))

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from manyhands._internal.shortcuts import is_enabled
+from manyhands._internal.graph_switch import are_graphs_on
 from manyhands.engine.tape.backends.backend import Backend
 from manyhands.engine.tape.backends.gpu import Gpu
 from manyhands.engine.tape.backends.graphs import GraphBackend
@@ -24,7 +24,7 @@ by_device: dict[torch.device, Backend | None] = {CPU: NativeBackend()}
 
 def find_backend(device: torch.device) -> Backend | None:
     """Return the backend of a device, or None if torch computes all of its steps."""
-    if device.type == "cuda" and not is_enabled("graphs"):
+    if device.type == "cuda" and not are_graphs_on():
         return None
     if device not in by_device:
         by_device[device] = GraphBackend(Gpu(device)) if Gpu.supports(device) else None

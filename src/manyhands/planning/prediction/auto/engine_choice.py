@@ -1,8 +1,9 @@
 """Chooses the engine for ``engine=auto``, and checks an engine that was requested.
 
 The choice follows a rule: native for every float32 model that the user has not compiled, otherwise eager. Nothing is
-timed and the model is not called, so the same command always learns the same bits. ``compiled`` and ``graph`` are never
-chosen. Plans (`plan.engines`) and the sizes of model and run (`api.plans.model_size`) may have settled on eager.
+timed and the model is not called, so the same command always learns the same bits. ``compiled`` is never chosen.
+Plans (`plan.engines`) decide for a GPU. They and the sizes of model and run (`api.plans.model_size`) may have settled
+on eager.
 """
 
 from dataclasses import dataclass
@@ -12,18 +13,15 @@ import torch
 from torch import nn
 
 from manyhands._internal.probe import preserve_generators, probe
-from manyhands._internal.torch_compat.modules import has_call_hooks
 from manyhands.engine import engines
 from manyhands.engine.blocks import has_compiled_module
 from manyhands.engine.chain.lowering import estimate_chain_gain
 from manyhands.engine.chain.torch_functions import UnsupportedModel
 from manyhands.engine.native import NativeEngine, lower_step
 from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.common.user_code import find_user_method
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.tasks.data import Splits
 from manyhands.tasks.models import losses
-from manyhands.tasks.models.losses import UserLoss
 from manyhands.training.plan import Plan, ResolvedPlan
 from manyhands.training.plan.engines import EAGER
 from manyhands.training.task import Task, format_spec
@@ -98,16 +96,6 @@ def count_pass_samples(task: Task, plan: ResolvedPlan, splits: Splits) -> int:
     batch_size = min(task.batch_size, len(splits.train))
     replicas = 1 if plan.strategy.uses_whole_batch else plan.mesh["data"]
     return -(-batch_size // (replicas * plan.micro_batches))
-
-
-def skips_user_code(engine: str, task: Task, model: nn.Module) -> bool:
-    """Return whether the engine would bypass the user's own module methods, hooks or loss; a plan must name such an
-    engine explicitly.
-    """
-    if engine != "graph":
-        return False
-    is_users = any(find_user_method(module) or has_call_hooks(module) for module in model.modules())
-    return is_users or isinstance(losses.build(task.loss), UserLoss)
 
 
 def _fetch_samples(splits: Splits) -> tuple[Any, Any]:

@@ -66,8 +66,10 @@ def check_options(options: Mapping[str, Any]) -> None:
             f"{', '.join(ignored)} for a script that uses torch.distributed: it communicates by itself, so that would "
             f"have no effect. {MOVE_ADVICE}; or leave the option out.{format_library_advice()}"
         )
-    if (engine := options.get("engine", "auto")) not in ("auto", "native", "eager"):
-        raise BadInput(f"engine={engine} for a script that uses torch.distributed: it takes auto, native or eager.")
+    if (engine := options.get("engine", "auto")) not in ("auto", "native", "graph", "eager"):
+        raise BadInput(
+            f"engine={engine} for a script that uses torch.distributed: it takes auto, native, graph or eager."
+        )
     find_scheme(options)
 
 

@@ -31,6 +31,7 @@ from manyhands.scripts.user_loop.run.progress import ErrorLine, WorkerStage
 from manyhands.scripts.user_loop.run.standard_streams import close_standard_input, filter_stderr
 from manyhands.scripts.user_loop.step.torch_hooks import BackwardFn, intercept_backward
 from manyhands.scripts.user_loop.step.unprepared import PREPARE_EXAMPLE
+from manyhands.training.plan.engines import FOLLOWING_ENGINES
 
 
 @contextlib.contextmanager
@@ -94,7 +95,7 @@ def set_up_process() -> None:
 def defer_compiler(options: Mapping[str, Any]) -> None:
     """Keep torch's compiler from loading until it is used, as `manyhands accelerate` does."""
     is_deferred = any(isinstance(getattr(finder, "listener", None), CompilerImport) for finder in sys.meta_path)
-    if options.get("engine", "auto") in ("auto", "native") and not is_deferred and not support.find_obstacle():
+    if options.get("engine", "auto") in FOLLOWING_ENGINES and not is_deferred and not support.find_obstacle():
         sys.meta_path.insert(0, ImportWatcher(CompilerImport()))
 
 
