@@ -182,6 +182,45 @@ def test_a_loop_inside_autocast_keeps_the_casts_of_its_first_step():
     assert report.torch_steps == {"backward() is called under autocast": 6}
 
 
+CHANGES = {
+    "in place": lambda p: p.neg_(),
+    "of data": lambda p: p.data.neg_(),
+    "other data": lambda p: setattr(p, "data", -p.data),
+    "for each": lambda p: torch._foreach_neg_([p]),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("has_grad", [False, True])
+@pytest.mark.parametrize("steps", [range(12), [8]], ids=["always", "late"])
+def test_a_weight_that_changes_inside_a_block_keeps_its_cast(change, has_grad, steps):
+    def train(model):
+        for step in range(12):
+            with torch.autocast("cpu"), torch.set_grad_enabled(has_grad):
+                before = model(torch.ones(2, 4))
+                if step in steps:
+                    with torch.no_grad():
+                        CHANGES[change](model.weight)
+                after = model(torch.ones(2, 4)), F.linear(torch.ones(2, 4), model.weight)
+            if has_grad:
+                (before + after[0]).sum().backward()
+            yield from (before, *after)
+
+    with without_budget():
+        seen, report = train_with_ones(train, accelerates=True)
+    assert seen == train_with_ones(train, accelerates=False)[0]
+    assert report.native_steps + report.native_evaluations >= 4 or (has_grad and len(steps) > 1)
+
+
+def test_evaluations_inside_one_block_are_native():
+    def train(model):
+        with torch.autocast("cpu"), torch.no_grad():
+            yield from (model(torch.ones(2, 4)) for _ in range(12))
+
+    with without_budget():
+        assert train_with_ones(train, accelerates=True)[1].native_evaluations >= 8
+
+
 def test_a_scaler_sees_the_overflows_of_float16():
     def train(model):
         optimizer, scaler = torch.optim.SGD(model.parameters(), 0.0), torch.amp.GradScaler("cpu", growth_interval=2)

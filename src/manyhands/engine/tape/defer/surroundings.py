@@ -20,6 +20,7 @@ from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.tensor_list import plan_has_duals
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.operators.half_precision import is_widened
+from manyhands.engine.tape.defer.cached_casts import has_stale_casts
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 from manyhands.engine.tape.ir.switches import read_autocast
 
@@ -53,6 +54,7 @@ class Surroundings(NamedTuple):
 PLAIN = Surroundings()
 INFERENCE = Reason("the step uses inference mode")
 AUTOCAST = Reason("the step uses autocast", Cause.DTYPE)
+STALE_CASTS = Reason("a weight has changed inside a block of autocast")
 BACKWARD_IN_AUTOCAST = Reason("backward() is called under autocast", Cause.LATE_AUTOCAST)
 CHECKPOINT = Reason("the step uses activation checkpointing")
 
@@ -93,13 +95,13 @@ def plan_evaluation_obstacle(*, is_inference: bool) -> WalkerRow:
 
 
 def _declines_autocast() -> bool:
-    return (dtype := read_autocast()) is not None and not is_widened(dtype)
+    return ((dtype := read_autocast()) is not None and not is_widened(dtype)) or has_stale_casts()
 
 
 def find_obstacle(expected: Surroundings = PLAIN, own_modes: int = 0) -> Reason | None:
     """Return why this thread's calls cannot be deferred now, or None; ``own_modes`` are dispatch modes."""
     if is_any_autocast_enabled() and _declines_autocast():
-        return AUTOCAST
+        return STALE_CASTS if has_stale_casts() else AUTOCAST
     if (hooks := saved_tensors_hooks()) != expected.hooks:
         is_checkpoint = hooks and getattr(hooks[1], "__module__", "") == "torch.utils.checkpoint"
         return CHECKPOINT if is_checkpoint else Reason("the step uses hooks for saved tensors", Cause.HOOK)

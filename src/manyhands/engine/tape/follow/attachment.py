@@ -15,11 +15,12 @@ from torch.optim import Optimizer
 
 from manyhands._internal.patching import add_route_shortcut, route_method, wrap_module_call
 from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
-from manyhands._internal.torch_compat.contexts import is_in_backward, is_jit_tracing
+from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled, is_in_backward, is_jit_tracing
 from manyhands._internal.torch_compat.modes import function_mode_count, without_function_modes
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, own_children, own_parameters
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.tape.defer.cached_casts import held, note_casts
 from manyhands.engine.tape.follow import interception, rewrites
 from manyhands.engine.tape.follow.boundaries import CALLER_FRAMES, find_site
 from manyhands.engine.tape.follow.follower import Follower
@@ -74,6 +75,9 @@ def _call_followed(
 ) -> Any:
     if follower.passing_thread == get_ident():
         return call(*args, **kwargs)
+    if is_any_autocast_enabled() and not held.is_in_call:
+        again = functools.partial(_call_followed, follower, module, was_frozen, call, *args, **kwargs)
+        return _call_under_autocast(follower, module(), again)
     follower.bypass.note_call(id(module()))
     x = args[0] if args else None
     has_grad = torch.is_grad_enabled()
@@ -115,6 +119,17 @@ def _call_followed(
         if function_mode_count():
             remove_finished_modes()  # a mode cannot leave inside a call, and the rest of the step may have no module
     return result
+
+
+def _call_under_autocast(follower: Follower, module: nn.Module, call: Callable[[], Any]) -> Any:
+    held.is_in_call, evaluations = True, follower.statistics.native_evaluations
+    try:
+        return call()
+    finally:
+        held.is_in_call = False
+        is_deferred = (step := follower.step) is not None and step.replay is not None
+        if not is_deferred and follower.statistics.native_evaluations == evaluations:
+            note_casts(iter_parameters(module))
 
 
 def _takes_packed(follower: Follower, module: nn.Module, x: PackedSequence) -> bool:

@@ -11,7 +11,7 @@ from manyhands._internal.call_watch import count_active_modes, get_function_name
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat.contexts import without_saved_tensors_hooks
 from manyhands.engine.tape.backends.graph_program import OUT_OF_MEMORY
-from manyhands.engine.tape.defer import recovery, surroundings
+from manyhands.engine.tape.defer import cached_casts, recovery, surroundings
 from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
 from manyhands.engine.tape.defer.costs import BYTE_S, OPERATOR_S, TRANSITION_S
 from manyhands.engine.tape.defer.placeholders import can_be_replaced
@@ -225,6 +225,7 @@ def cut_region(step: FollowedStep, reason: Reason) -> None:
     elif step.start is not None:
         step.start.has_later_regions = True
         finish_region(step)
+        cached_casts.note_reason(reason)
         step.is_in_loop = reason is NEXT_ROUND
 
 
@@ -321,6 +322,8 @@ def note_native(step: FollowedStep) -> None:
     step.native_calls += len(replay.tape.calls)
     if step.has_casts:
         step.casts.fill()
+    if store.has_autocast:
+        cached_casts.fill_cache(replay.tape.transcript, replay.tape.values)
     store.count_native(start, replay)
     if replay not in store.steady:
         add_opening(step, start, replay)

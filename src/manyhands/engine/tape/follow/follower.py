@@ -258,10 +258,13 @@ class Follower:
         self, scope: Scope, context: surroundings.Surroundings, batch: Any = None, site: Hashable = None
     ) -> FollowedStep:
         step = FollowedStep(self.store, self.lock, self._computation, scope, context)
+        is_lasting = (self._has_lasting_autocast and is_casting()) or 0 < self._open_block == find_caching_block()
         if not _load_start_check()(context):
             remove_finished_modes()
-            step.prepare(_find_obstacle(context), None, site)
-        elif (self._has_lasting_autocast and is_casting()) or 0 < self._open_block == find_caching_block():
+            obstacle = _find_obstacle(context)
+            is_late = is_lasting and obstacle is surroundings.STALE_CASTS  # which has a remedy
+            step.prepare(surroundings.BACKWARD_IN_AUTOCAST if is_late else obstacle, None, site)
+        elif is_lasting:
             step.prepare(surroundings.BACKWARD_IN_AUTOCAST, None, site)
         else:
             step.prepare(None, batch, site)

@@ -57,7 +57,7 @@ from manyhands.engine.operators.bindings import kernels, library
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.operators.half_precision import FORMATS
-from manyhands.engine.tape.defer import placeholders, weights
+from manyhands.engine.tape.defer import cached_casts, placeholders, weights
 from manyhands.engine.tape.defer.surroundings import BACKWARD_IN_AUTOCAST
 from manyhands.engine.tape.follow import concurrent_passes, data_parallel, fast_paths
 from manyhands.engine.tape.ir.calls import LEGACY_METHODS
@@ -209,6 +209,7 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
         (torch.utils, "swap_tensors", _wrap_swap),
         (*MODE_COUNT_ENTRY, _ModeCount),
         (Tensor, "numpy", _wrap_numpy),
+        (torch, "clear_autocast_cache", cached_casts.wrap_clearing),
         (torch.inference_mode, "__exit__", _wrap_inference_exit),
         (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         (*COMPILED_CALL_ENTRY, _wrap_compiled_call),
@@ -520,17 +521,24 @@ def _wrap_stream_work(original: Callable[..., Any]) -> Callable[..., Any]:
 def _get_data(parameter: Tensor) -> Any:
     if followers:
         _finish_reads(parameter)
+    _note_touch(parameter)
     return _DATA.__get__(parameter)
 
 
 def _set_data(parameter: Tensor, value: Tensor) -> None:
     _finish_reads(parameter)
+    _note_touch(parameter)
     if not torch.compiler.is_compiling() and is_parameter_type(type(parameter)) and isinstance(value, Tensor):
         is_resized = value.shape != parameter.shape and value.dtype in FORMATS
         if is_resized and ParameterHooks.holds_node(parameter):
             # The node would reject gradients of the new shape. Torch makes another one after a change of dtype.
             _DATA.__set__(parameter, value.new_empty(0, dtype=torch.float64))
     _DATA.__set__(parameter, value)
+
+
+def _note_touch(parameter: Tensor) -> None:
+    if not torch.compiler.is_compiling() and id(parameter) in cached_casts.held.weights:
+        cached_casts.held.is_touched = True
 
 
 def _finish_reads(parameter: Tensor) -> None:

@@ -33,7 +33,7 @@ from manyhands._internal.torch_compat.tensors import has_storage, storage_id
 from manyhands.engine.operators.bindings import kernels
 from manyhands.engine.tape.backends import choose_backend
 from manyhands.engine.tape.compile.program import ShapeDependsOnValues
-from manyhands.engine.tape.defer import surroundings
+from manyhands.engine.tape.defer import cached_casts, surroundings
 from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engine.tape.defer.costs import LOG_S
 from manyhands.engine.tape.defer.device_tensors import DeviceInputs
@@ -383,6 +383,7 @@ class FollowedStep(interception.StepMode):
         self.move(CLOSED)
         if start is None:
             return
+        cached_casts.note_reason(reason)
         self.store.early.is_needed |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
         replaying_threads.discard(self.thread_id)
         if log is not None:
@@ -404,6 +405,7 @@ class FollowedStep(interception.StepMode):
             earlier, self.reason = self.reason, reason  # which stays if torch raises an error
             log = tape.recover(functools.partial(self._open_log, start) if logs else None)
             self.reason = earlier
+            cached_casts.note_casts(tape.weights.parameters)
             if log is not None:
                 self.move(LOGGING, start, log)
                 self.casts.renew()
