@@ -1,4 +1,4 @@
-"""`accelerate`, which speeds up the training loops of one process with the native CPU engine."""
+"""`accelerate`, which speeds up the training loops of one process on the CPU and on GPUs."""
 
 import contextlib
 import logging
@@ -17,13 +17,13 @@ from manyhands.engine.acceleration_report import AccelerationReport as Accelerat
 from manyhands.engine.acceleration_report import CostlyReason
 from manyhands.engine.adoption import Adopter, close_adopters
 from manyhands.engine.operators.bindings.kernels import kernel_clock, limit_threads_to_quota, release_threads
-from manyhands.engine.tape.backends import find_backend
+from manyhands.engine.tape.backends import find_backend, list_gpus
 from manyhands.engine.tape.defer.costs import OPERATOR_S
 from manyhands.engine.tape.follow import support
 from manyhands.engine.tape.follow.follower import Follower
 from manyhands.engine.tape.ir.instructions import Instruction
 from manyhands.engine.tape.ir.reasons import ADVICE, Reason
-from manyhands.engine.tape.match.log import NOT_ON_CPU
+from manyhands.engine.tape.match.log import explain_device
 from manyhands.engine.tape.policy.ledger import RECORDING, CodePlace
 from manyhands.engine.tape.policy.store import ProgramStore
 from manyhands.errors import BadInput
@@ -36,14 +36,15 @@ _claims: list[set[int]] = []
 
 
 def accelerate(*objects: nn.Module | Optimizer, cuda_as_cpu: bool = False) -> Acceleration:
-    """Speed up the training of models on the CPU, on all of torch's threads.
+    """Speed up the training of models on the CPU, on all of torch's threads, and with ``MANYHANDS_GRAPHS=1`` on a GPU.
 
         mh.accelerate()                  # all models and optimizers of this process, also later ones
         mh.accelerate(model, optimizer)  # only these, and other optimizers of this model
         mh.accelerate(cuda_as_cpu=True)  # also run what the script asks of CUDA on the CPU
 
     The loop stays as it is, and may belong to a library. A step is recorded; in later ones your Python still
-    runs, but forward, loss and backward are one native program. What cannot be recorded is computed by torch.
+    runs, but forward, loss and backward are one native program, or on a GPU a few CUDA graphs of torch's own kernels.
+    What cannot be recorded is computed by torch.
 
     A recording runs from the call of any of the model's modules to ``backward()``. A call that reads a value, draws
     random numbers, changes a buffer or may raise an error executes the program up to there. Sizes that change become
@@ -128,7 +129,8 @@ class Acceleration:
             return
         models = [x for x in objects if isinstance(x, nn.Module)]
         devices = {p.device for model in models for p in model.parameters()}
-        self._obstacle = NOT_ON_CPU.text if devices and not any(map(find_backend, devices)) else support.find_obstacle()
+        lacks_backend = devices and not any(map(find_backend, devices))
+        self._obstacle = explain_device(devices.pop()).text if lacks_backend else support.find_obstacle()
         if any(_takes_all or claim & _list_ids(objects) for claim in _claims):
             self._obstacle = HAS_WORKER
         if self._obstacle:
@@ -213,13 +215,15 @@ if hasattr(os, "register_at_fork"):
 
 
 class ClockReading(NamedTuple):
-    """The time of day, and what the `kernel_clock` and the translation of CUDA have counted until then."""
+    """The time of day, and what the `kernel_clock`, the GPUs and the translation of CUDA have counted until then."""
 
     time_s: float
     computing_s: float
     operators_s: dict[str, float]
     translations: Counter[str]
     layers_s: float = 0.0
+    gpu_s: float = 0.0
+    gpu_peak_B: int = 0
 
     @staticmethod
     def take() -> ClockReading:
@@ -230,6 +234,8 @@ class ClockReading(NamedTuple):
             dict(kernel_clock.operators_s),
             cuda_requests.counts.copy(),
             kernel_clock.layers_s,
+            sum(gpu.meter.read_s() for gpu in list_gpus()),
+            sum(gpu.read_peak_B() for gpu in list_gpus()),
         )
 
 
@@ -258,7 +264,15 @@ def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, 
     # The loader and what torch has computed would have taken as long. Timed calls stand in for the model's Python.
     timed_s = statistics.dropped_s + sum(x.estimate_s() for x in times)
     plain_s = training_s - work_s + torch_s - sum(operators_s.values()) + untimed_s + timed_s
+    # The host may wait for a GPU's replays outside of any step, as when it reads the loss. Torch's time includes that.
+    gpu_s, recording_s = ended.gpu_s - began.gpu_s, statistics.torch_s.get(RECORDING, 0.0)
+    replays_s = work_s - torch_s - recording_s
+    plain_s -= max(gpu_s - replays_s, 0.0)
+    is_replayed = gpu_s and statistics.native_steps > statistics.torch_steps.total()
     return AccelerationReport(
+        gpu_s=gpu_s,
+        gpu_wait_s=max(training_s - torch_s - recording_s - max(gpu_s, replays_s), 0.0) if is_replayed else 0.0,
+        gpu_peak_B=ended.gpu_peak_B,
         training_s=training_s,
         plain_s=plain_s,
         untimed_s=untimed_s,

@@ -81,6 +81,11 @@ class AccelerationReport:
     plain_s: float = 0.0
     #: The part of both in kernels of single layers and replayed optimizers, for which torch has not been timed.
     untimed_s: float = 0.0
+    #: The time of replays on GPUs, by CUDA events; how long those have waited between steps, if most steps were
+    #: replayed; and the most memory that torch has held on them.
+    gpu_s: float = 0.0
+    gpu_wait_s: float = 0.0
+    gpu_peak_B: int = 0
 
     @staticmethod
     def from_dict(fields: Mapping[str, Any]) -> AccelerationReport:
@@ -136,6 +141,7 @@ class AccelerationReport:
 
     def _name_best_remedy(self) -> str:
         between_s = self.training_s - self.native_s - self.overhead_s - self.torch_s
+        between_s = self.gpu_wait_s if self.gpu_s else between_s
         remedies = [(between_s / 2, f"faster loading and logging, which took {between_s / self.training_s:.0%}.")]
         for cost in self.reasons:
             share = f"{cost.time_s / self.training_s:.0%} of the time"
@@ -160,6 +166,10 @@ class AccelerationReport:
             f"  Of {total_s:,.1f} s, {native} were native kernels, {overhead} overhead, {in_torch} in torch, "
             f"and {outside} outside (imports, data, logging).",
         ]
+        if self.gpu_s:  # the host's times say little
+            waited = f", and waited {self.gpu_wait_s:,.1f} s for data and logging" * bool(self.gpu_wait_s)
+            lines[1] = f"  The GPU ran graphs for {self.gpu_s:,.1f} s{waited}."
+        lines += [f"  PyTorch held up to {self.gpu_peak_B / 1e6:,.0f} MB of the GPU's memory."] * bool(self.gpu_peak_B)
         for cost in self.reasons[:SHOWN_REASONS]:
             if cost.time_s >= MIN_SHOWN_SHARE * work_s:
                 place = ", in ".join(filter(None, (_shorten(cost.place), cost.library_place)))

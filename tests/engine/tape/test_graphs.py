@@ -19,6 +19,7 @@ from manyhands._internal.graph_switch import turn_graphs_on
 from manyhands.engine.tape import backends
 from manyhands.engine.tape.backends import graphs, pool
 from manyhands.engine.tape.backends.graph_program import GraphProgram
+from manyhands.engine.tape.backends.meter import GpuMeter
 from tests.engine.tape import gpu_trainings
 from tests.engine.tape.databases import without_periodic_checks
 from tests.engine.tape.fake_gpu import CPU, use_fake_gpu
@@ -100,6 +101,30 @@ def test_without_the_fused_update_all_bits_are_torchs(gpu, name, monkeypatch):
 def test_two_hundred_steps_with_a_schedule_end_as_torchs(gpu):
     report = compare(TRAININGS["one_cycle"], gpu, 200, tolerance=1e-3)
     assert (report.native_steps, report.native_updates) == (200, 199)
+
+
+def test_the_report_has_the_time_and_memory_of_the_gpu(gpu):
+    report = compare(TRAININGS["classify"], gpu)
+    assert min(report.gpu_s, report.gpu_peak_B) > 0
+    assert all(x in report.summarize() for x in ("The GPU ran graphs for", "MB of the GPU's memory"))
+
+
+def test_the_meter_counts_what_the_gpu_has_finished_and_never_waits():
+    now = SimpleNamespace(host_ms=0, gpu_ms=0)
+
+    def record_event():
+        at = now.host_ms
+        return SimpleNamespace(at=at, query=lambda: at <= now.gpu_ms, elapsed_time=lambda later: later.at - at)
+
+    meter = GpuMeter(record_event)
+    for duration_ms in [1, 3] * 7 * 10:
+        meter.begin()
+        now.host_ms += duration_ms
+        meter.end()
+        now.host_ms += 5
+    assert meter.read_s() == 0
+    now.gpu_ms = now.host_ms
+    assert meter.read_s() == pytest.approx(0.28)
 
 
 def test_evaluations_are_replayed(gpu, record_all):

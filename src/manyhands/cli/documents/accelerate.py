@@ -42,6 +42,10 @@ def build_document(comparison: AccelerationComparison, *, is_quiet: bool) -> Doc
         rows["first to last step"] = _format_times(plain.training_s, fast.training_s)
     if min(plain.steps, fast.steps) > 1 or fast.evaluations:
         rows["whole script"] = _format_times(plain.total_s, fast.total_s)
+    if plain.gpu_peak_B:
+        rows["the GPU's memory"] = (
+            f"{plain.gpu_peak_B / 1e6:,.0f} MB plain, {fast.gpu_peak_B / 1e6:,.0f} MB accelerated"
+        )
     lines = [f"{comparison.command[0]} with and without acceleration:", ""]
     lines += [f"  {label:26}{text}" for label, text in rows.items()]
     if fast.steps and not fast.snapshots[-1]["has_replayed"]:
@@ -55,7 +59,7 @@ def build_document(comparison: AccelerationComparison, *, is_quiet: bool) -> Doc
     if not is_quiet:
         lines += ["", *fast.summary.splitlines()]
     lines += ["", _format_verdict(comparison)]
-    keys = "steps", "evaluations", "threads", "total_s", "training_s", "is_complete"
+    keys = "steps", "evaluations", "threads", "total_s", "training_s", "gpu_peak_B", "is_complete"
     data = {"command": comparison.command, "agrees": verdict.agrees, **dataclasses.asdict(verdict)}
     data |= {name: {key: getattr(run, key) for key in keys} for name, run in runs.items()}
     return Document(lines, {**fast.report, "comparison": data})

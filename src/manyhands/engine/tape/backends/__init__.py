@@ -36,6 +36,11 @@ def find_gpu(device: torch.device) -> Gpu | None:
     return backend.gpu if isinstance(backend := find_backend(device), GraphBackend) else None
 
 
+def list_gpus() -> list[Gpu]:
+    """Return the GPUs that steps have used."""
+    return [backend.gpu for backend in list(by_device.values()) if isinstance(backend, GraphBackend)]
+
+
 def choose_backend(tensors: Sequence[Tensor]) -> Backend:
     """Return the backend for a call's tensors. Its log rejects those that lie on any other device."""
     device = next((x.device for x in tensors if not x.is_cpu), CPU)

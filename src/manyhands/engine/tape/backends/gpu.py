@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from manyhands._internal.torch_compat import cuda
+from manyhands.engine.tape.backends.meter import GpuMeter
 from manyhands.engine.tape.compile.arena import MAX_WAIT_S
 from manyhands.engine.tape.ir.switches import list_device_switches
 
@@ -29,6 +30,7 @@ class Gpu:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
+        self.meter = GpuMeter(self.record_event)
 
     @staticmethod
     def supports(device: torch.device) -> bool:

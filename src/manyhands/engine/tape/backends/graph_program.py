@@ -62,6 +62,7 @@ class GraphProgram(Interpreter):
         self._draw: Any = None
         #: A forward pass has nothing after its last pause.
         self._last_segment = self.parts[max(len(self.parts) - 2, 0)][-1]
+        self._last_launch = max((number for number, x in enumerate(self.segments) if x.calls), default=0)
         self._is_passed_out = False
         self.arena_B = self._measure_peak_B()
 
@@ -132,6 +133,8 @@ class GraphProgram(Interpreter):
         if self._passed_out and number == self._last_segment:
             self._copy(self._passed_out, into_pool=False)
             self._is_passed_out = True
+        if number == self._last_launch:
+            self._gpu.meter.end()
 
     def _begin_run(self) -> None:
         self._runs += 1
@@ -149,6 +152,7 @@ class GraphProgram(Interpreter):
             self._capture()
         if self.flaw:
             raise UnrecordableStep(self.flaw)
+        self._gpu.meter.begin()
         if self._passed_in:
             self._copy(self._passed_in, into_pool=True)
 

@@ -20,6 +20,7 @@ from manyhands._internal.draws import (
     get_generator,
     repeat_draws,
 )
+from manyhands._internal.graph_switch import are_graphs_on
 from manyhands._internal.host.process_memory import HeapWatch, list_file_mappings
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.tensor_trees import is_parameter_type
@@ -78,6 +79,7 @@ EARLIER_GRAPH = Reason(
     "a tensor with gradients is computed before the model is called, or by an earlier region", Cause.LATE_START
 )
 NOT_ON_CPU = Reason("the model is not on the CPU", Cause.DEVICE)
+NO_GRAPHS = Reason("the model is on a GPU, and MANYHANDS_GRAPHS=1 has not turned on CUDA graphs", Cause.DEVICE)
 DESCRIPTIONS = frozenset({
     "size", "dim", "ndimension", "numel", "nelement", "shape", "ndim", "dtype", "device", "layout", "stride", "type",
     "requires_grad", "is_contiguous", "is_floating_point", "is_complex", "is_nested", "is_cuda", "is_cpu", "is_meta",
@@ -110,10 +112,15 @@ _CONSTANTS = (
 )
 
 
+def explain_device(device: torch.device) -> Reason:
+    """Return why a device has no backend."""
+    return NO_GRAPHS if device.type == "cuda" and not are_graphs_on() else NOT_ON_CPU
+
+
 def find_kind_obstacle(parameter: Tensor) -> Reason | None:
     """Return why no step of a parameter's model can be native, judging by its device and dtype; or None."""
     if (backend := find_backend(parameter.device)) is None:
-        return NOT_ON_CPU
+        return explain_device(parameter.device)
     has_kernels = backend.trains(parameter.dtype) or not parameter.is_floating_point()
     return None if has_kernels else Reason(f"the step trains a tensor of {parameter.dtype}", Cause.DTYPE)
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from manyhands._internal import cuda_requests
+from manyhands._internal import cuda_requests, graph_switch
 from manyhands.api.plans.resolve_plan import load_prediction_cluster
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
 from manyhands.planning.cluster import Cluster
@@ -118,6 +118,7 @@ def _measure(
         cores=runner.facts.cores,
         host_options=_format_hosts(hosts),
         translates_cuda=os.environ.get(cuda_requests.VARIABLE) == "1",
+        uses_graphs=first.device != "cpu" and graph_switch.are_graphs_on(),
     )
 
 
@@ -179,6 +180,10 @@ def _choose_runs(
     runs, notes = [], []
     if on_cpu and not first.joined:
         runs = [dataclasses.replace(alone, threads=n, is_accelerated=True) for n in list_thread_counts(first.threads)]
+    elif not first.joined and graph_switch.are_graphs_on():
+        runs = [dataclasses.replace(alone, threads=first.threads, is_accelerated=True)]
+    elif not first.joined:
+        notes.append(f"No row for manyhands accelerate: on a GPU it needs {graph_switch.VARIABLE}=1.")
     if may_distribute:
         several = dataclasses.replace(alone, is_ranked=True, is_accelerated=True)
     elif first.has_optimizer:
@@ -186,7 +191,8 @@ def _choose_runs(
             alone, device=first.device, loaders=None if first.joined else tuple(first.loaders)
         )
     else:
-        return runs, ["No rows for several workers: they need a torch optimizer, and the script updates by itself."]
+        notes.append("No rows for several workers: they need a torch optimizer, and the script updates by itself.")
+        return runs, notes
     if runner.ranks is not None:
         ranks = len(runner.ranks.hosts)
         runs.append(dataclasses.replace(several, workers=ranks, shares=ranks, is_on_hosts=True))

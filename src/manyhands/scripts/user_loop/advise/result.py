@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from manyhands._internal import graph_switch
 from manyhands.scripts.user_loop.step_times import suggest_remedy
 
 #: A change is advised only if it is this many times as fast, after its error is taken off.
@@ -61,6 +62,7 @@ class ScriptAdvice:
     cores: int = 1
     host_options: tuple[str, ...] = ()
     translates_cuda: bool = False
+    uses_graphs: bool = False
 
     @property
     def unedited(self) -> AdviceRow:
@@ -96,7 +98,8 @@ class ScriptAdvice:
         return self._format("run", *options)
 
     def _format(self, *words: str) -> str:
-        return shlex.join(["manyhands", *words, *["--cuda-as-cpu"] * self.translates_cuda, *self.command])
+        variable = [f"{graph_switch.VARIABLE}=1"] * self.uses_graphs
+        return shlex.join([*variable, "manyhands", *words, *["--cuda-as-cpu"] * self.translates_cuda, *self.command])
 
     @property
     def sweep_speedup(self) -> float | None:

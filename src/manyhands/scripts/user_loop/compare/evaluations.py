@@ -62,6 +62,12 @@ class EvaluationSample(TypedDict):
     choices: list[Tensor]  # of each integer output, a checksum for each sample of the batch
 
 
+def wait_for_gpu() -> None:
+    """Let the GPU finish the script's work, or reading a tensor would count that as the time of observing."""
+    if torch.cuda.is_initialized():
+        torch.cuda.synchronize()
+
+
 class EvaluationObserver:
     """Samples the evaluations on this thread, and calls ``prepare`` with the model before each."""
 
@@ -118,6 +124,7 @@ class EvaluationObserver:
     @contextlib.contextmanager
     def _read_unnoticed(self) -> Iterator[None]:
         """Hide the block from the engine and the clock. Skip it at a tensor without plain values, as under ``vmap``."""
+        wait_for_gpu()
         began_s = time.perf_counter()
         with without_function_modes(), without_dispatch_modes(), contextlib.suppress(RuntimeError, TypeError):
             yield

@@ -26,7 +26,7 @@ from manyhands.launch.worker_process import WorkerContext
 from manyhands.scripts.user_loop.check.comparison import PERTURBATION
 from manyhands.scripts.user_loop.check.patching import Call
 from manyhands.scripts.user_loop.check.trace import sample_elements
-from manyhands.scripts.user_loop.compare.evaluations import EvaluationObserver
+from manyhands.scripts.user_loop.compare.evaluations import EvaluationObserver, wait_for_gpu
 from manyhands.scripts.user_loop.compare.start import start_times_s
 from manyhands.scripts.user_loop.dry_run.launch import reject_exit
 from manyhands.scripts.user_loop.dry_run.step_events import StepEvents, StepListener
@@ -134,6 +134,8 @@ class TrainingObserver(StepListener):
         if self.steps < self._next_snapshot and not self._has_new_tensors:
             return
         self._has_new_tensors = False
+        wait_for_gpu()
+        now_s = self.read_clock()
         with without_function_modes():
             tensors = self._read_tensors()
         if self.steps == self._next_snapshot:
@@ -201,7 +203,9 @@ def observe_script(member: WorkerContext, mode: RunMode) -> Iterator[None]:
         with reject_exit(0):
             yield
     finally:
+        wait_for_gpu()
         times = {"total_s": observer.read_clock() - began_s, "training_s": observer.training_s}
+        times["gpu_peak_B"] = torch.cuda.max_memory_reserved() if torch.cuda.is_initialized() else 0
         if handle is not None:
             report = handle.report()
             member.report({"summary": report.summarize(estimates=False), "report": dataclasses.asdict(report)})

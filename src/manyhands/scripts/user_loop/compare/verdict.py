@@ -50,6 +50,7 @@ class ObservedRun:
     threads: int = 0
     total_s: float = 0.0
     training_s: float = 0.0  # from the first step to the last
+    gpu_peak_B: int = 0
     is_complete: bool = False
     summary: str = ""
     report: dict[str, Any] = dataclasses.field(default_factory=dict)
