@@ -1594,3 +1594,52 @@ def test_the_keys_of_a_mode_that_has_left_inside_inference_mode_are_cleared():
     compat.clear_mode_keys()
     assert torch._C._dispatch_tls_local_include_set() == before
     assert not compat.dispatch_mode_count()
+
+
+def test_tensors_are_copied_together():
+    sources = [torch.ones(2, 3).T, torch.arange(2)]
+    copies = compat.clone_all(sources)
+    assert [(x.tolist(), x.stride()) for x in copies] == [(x.tolist(), x.stride()) for x in sources]
+    compat.FOREACH_COPY(copies, [x + 1 for x in sources])
+    assert (copies[1].tolist(), sources[1].tolist()) == ([1, 2], [0, 1])
+
+
+def test_a_borrowed_storage_shares_memory_that_it_does_not_own():
+    x = torch.zeros(2)
+    borrowed = compat.borrow_storage(x.untyped_storage())
+    torch.empty(0).set_(borrowed).fill_(1)
+    assert x.tolist() == [1, 1]
+    assert not borrowed.resizable()
+
+
+needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
+
+
+@pytest.mark.gpu
+@pytest.mark.slow
+@needs_gpu
+def test_the_switches_of_a_gpu_are_those_of_the_public_names():
+    switches = compat.list_kernel_switches(0)
+    before = [get() for get, _ in switches]
+    with torch.cuda.stream(torch.cuda.Stream()), torch.backends.cudnn.flags(enabled=False, benchmark=True):
+        assert sum(get() != value for (get, _), value in zip(switches, before, strict=True)) >= 3
+        for (_, change), value in zip(switches, before, strict=True):
+            change(value)
+        assert (torch.cuda.current_stream(), torch.backends.cudnn.enabled) == (torch.cuda.default_stream(), True)
+
+
+@pytest.mark.gpu
+@pytest.mark.slow
+@needs_gpu
+def test_a_graph_is_launched_after_another_capture_was_abandoned():
+    x, failed, graph = torch.zeros((), device="cuda"), torch.cuda.CUDAGraph(), torch.cuda.CUDAGraph()
+    with torch.cuda.stream(torch.cuda.Stream()):
+        failed.capture_begin(pool := torch.cuda.graph_pool_handle())
+        for call in (x.item, failed.capture_end):
+            with pytest.raises(RuntimeError):
+                call()
+        compat.abandon_capture(0, pool)
+    with torch.cuda.graph(graph):
+        x.add_(1)
+    compat.bind_replay(graph)()
+    assert x.item() == 1
