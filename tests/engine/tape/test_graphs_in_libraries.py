@@ -1,6 +1,9 @@
 """Trainings whose loop belongs to a library end with torch's weights, optimizer state and generator under graphs."""
 
 import contextlib
+import importlib
+import os
+from unittest import mock
 
 import pytest
 import torch
@@ -37,6 +40,7 @@ def run_loop(model, optimizer, loader, device):
 
 
 def train_with_ddp(device, folder, engine):
+    importlib.import_module("torch.distributed.nn")  # whose default arguments would keep the group and its socket
     dist.init_process_group("nccl" if device.type == "cuda" else "gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         model = make_network().to(device)
@@ -75,7 +79,10 @@ def train_with_lightning(device, folder, engine):
             return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
     quiet = dict.fromkeys(["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False)
-    trainer = lightning.Trainer(accelerator=device.type, devices=1, max_epochs=1, gradient_clip_val=1.0, **quiet)
+    alone = lightning.pytorch.plugins.environments.LightningEnvironment()  # or it would start MPI
+    trainer = lightning.Trainer(
+        accelerator=device.type, devices=1, plugins=alone, max_epochs=1, gradient_clip_val=1.0, **quiet
+    )
     with engine():
         trainer.fit(model := Classifier(), make_loader())
     return model, trainer.optimizers[0]
@@ -95,6 +102,7 @@ def train_with_transformers(device, folder, engine):
     return model, trainer.optimizer
 
 
+@mock.patch.dict(os.environ)
 def observe(train, device, folder, engine):
     torch.manual_seed(0)
     model, optimizer = train(device, folder, engine)

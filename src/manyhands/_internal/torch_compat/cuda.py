@@ -11,7 +11,7 @@ from manyhands._internal.torch_lookup import require
 
 
 def _bind(name: str, *args: Any) -> Callable[..., Any]:
-    return functools.partial(require(torch._C, name), *args)  # type: ignore[attr-defined]
+    return functools.partial(require(torch._C, name), *args)
 
 
 def list_kernel_switches(index: int) -> list[tuple[Callable[[], Any], Callable[[Any], object]]]:
@@ -49,7 +49,7 @@ def borrow_storage(storage: torch.UntypedStorage) -> torch.UntypedStorage:
 
 def bind_replay(graph: Any) -> Callable[[], None]:
     """Return the launch of a `torch.cuda.CUDAGraph`, without the Python around it and so without our patch of that."""
-    return functools.partial(require(torch._C, "_CUDAGraph").replay, graph)  # type: ignore[attr-defined]
+    return functools.partial(require(torch._C, "_CUDAGraph").replay, graph)
 
 
 def abandon_capture(index: int, pool: Any) -> None:

@@ -122,7 +122,7 @@ class Interpreter(Program):
         self._storages: dict[ProgramBuffer, torch.UntypedStorage] = {}
         last_uses = {buffer: index for index, x in enumerate(code) for buffer in x.reads | x.writes}
         lasting = {*memory.kept, *memory.movable}
-        dead = collections.defaultdict(list)
+        dead: dict[int, list[ProgramBuffer]] = collections.defaultdict(list)
         for buffer, index in last_uses.items():
             dead[index] += [buffer] * (buffer not in lasting)
         self.segments = [Segment([], [])]

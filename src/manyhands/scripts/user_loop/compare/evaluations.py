@@ -64,7 +64,7 @@ class EvaluationSample(TypedDict):
 
 def wait_for_gpu() -> None:
     """Let the GPU finish the script's work, or reading a tensor would count that as the time of observing."""
-    if torch.cuda.is_initialized():
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.synchronize()
 
 

@@ -205,7 +205,7 @@ def observe_script(member: WorkerContext, mode: RunMode) -> Iterator[None]:
     finally:
         wait_for_gpu()
         times = {"total_s": observer.read_clock() - began_s, "training_s": observer.training_s}
-        times["gpu_peak_B"] = torch.cuda.max_memory_reserved() if torch.cuda.is_initialized() else 0
+        times["gpu_peak_B"] = torch.cuda.max_memory_reserved() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]
         if handle is not None:
             report = handle.report()
             member.report({"summary": report.summarize(estimates=False), "report": dataclasses.asdict(report)})
