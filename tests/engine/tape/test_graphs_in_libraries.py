@@ -3,6 +3,7 @@
 import contextlib
 import importlib
 import os
+import sys
 from unittest import mock
 
 import pytest
@@ -102,7 +103,7 @@ def train_with_transformers(device, folder, engine):
     return model, trainer.optimizer
 
 
-@mock.patch.dict(os.environ)
+@mock.patch.dict(os.environ, GLOO_SOCKET_IFNAME="lo0" if sys.platform == "darwin" else "lo", NCCL_SOCKET_IFNAME="lo")
 def observe(train, device, folder, engine):
     torch.manual_seed(0)
     model, optimizer = train(device, folder, engine)
