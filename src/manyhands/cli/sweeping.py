@@ -29,6 +29,7 @@ from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.hosts import TrialDealer
 from manyhands.scripts.sweeps.inputs import CodeVersion
 from manyhands.scripts.sweeps.progress import SweepProgress
+from manyhands.scripts.sweeps.publication import TrialOutputs, iter_published, publish_trials
 from manyhands.scripts.sweeps.remote_spool import ARRIVING
 from manyhands.scripts.sweeps.report import SweepReport
 from manyhands.scripts.sweeps.runner import TrialRunner
@@ -61,11 +62,18 @@ def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any
             cores = [host.facts.cores for host in supervisor.hosts]
         threads = sweep.threads or choose_threads(cores, _count_parallel(sweep, specs))
         sweep = dataclasses.replace(sweep, threads=threads, is_on_slurm="slurm" in options and has_work)
+        if is_submitted:  # its tasks have yet to read this
+            sweep = dataclasses.replace(sweep, masked=folder.read().masked)
         folder.store(sweep)
         if not is_submitted:
             _prepare(sweep, folder, is_kept)
+            folder.store(sweep := dataclasses.replace(sweep, masked=list(iter_published(folder))))
         try:
-            with catch_stop() as should_stop, _report_failure(), SweepProgress(sweep, folder) as progress:
+            with (
+                catch_stop() as should_stop,
+                _report_failure(),
+                SweepProgress(sweep, folder, is_owner=True) as progress,
+            ):
                 if supervisor is not None:
                     _deal(supervisor, TrialDealer(supervisor, sweep, folder, progress), should_stop)
                 elif sweep.is_on_slurm:
@@ -80,6 +88,7 @@ def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any
         except RunLeft:
             print_note(f"the sweep goes on. {_explain_detached(folder)}")
             return CommandResult(None)
+        publish_trials(folder)
         stack.close()
         return _report(folder, EXIT_INTERRUPTED if should_stop() else 1, with_data="json" in options)
 
@@ -108,6 +117,8 @@ def follow_sweep(folder: SweepFolder, purpose: Literal["attach", "stop"]) -> Com
                         hosts.resume(state)
                         _deal(hosts, TrialDealer(hosts, sweep, folder, progress), run.wants_stop)
                 has_ended = True
+            with contextlib.suppress(BadInput), _lock(folder):  # a command that holds it does this itself
+                publish_trials(folder)
     except RunLeft:
         print_note(f"the sweep goes on. {_explain_detached(folder)}")
         return CommandResult(None, EXIT_INTERRUPTED)
@@ -188,7 +199,6 @@ def _prepare(sweep: ScriptSweep, folder: SweepFolder, is_kept: Callable[[TrialRe
     for path in folder.path.glob(f"{ARRIVING}*"):
         shutil.rmtree(path)  # the host still has these
     folder.settle_leftovers()
-    replaced = set()
     done = outdated = 0
     version = CodeVersion(sweep)
     for settings in sweep.grid:
@@ -196,9 +206,8 @@ def _prepare(sweep: ScriptSweep, folder: SweepFolder, is_kept: Callable[[TrialRe
             done += 1
             outdated += version.find_change(record) is not None
         elif (trial := folder.trials / name_trial(settings)).exists():
-            replaced.update([trial.name] * (record.status == "done"))
+            TrialOutputs(trial).withdraw()
             folder.set_aside(trial)
-    folder.drop_old_claims(replaced)
     print_note(f"{format_count(sweep.grid.size, 'trial')} in {folder.shown}" + f", {done:,} done before" * bool(done))
     if outdated:
         print_note(f"the code or its configuration has changed since {outdated:,} of them ran. --again runs those anew")

@@ -38,6 +38,7 @@ class Project:
         (self.folder / "job.py").write_text(HEAD.format(control=str(self.control)) + script)
 
     def command(self, *words):
+        words = (words[0], f"--shared={self.control}", *words[1:]) if words[0] == "sweep" else words
         line = self.prefix([sys.executable, "-m", "manyhands", *map(str, words)])
         variables = os.environ | {"PYTHONPATH": f"{CHECKOUT / 'src'}:{CHECKOUT}", "TEST_SWEEP": str(self.control)}
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}

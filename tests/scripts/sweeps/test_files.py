@@ -55,7 +55,7 @@ def test_script_cannot_tell_its_workspace_from_a_copy(fake, tmp_path, monkeypatc
     plan = WorkspacePlan(project, places.choose_trial_places(project, []), [], hidden=str(out))
     if view == "overlay" and plan.obstacle:
         pytest.skip(plan.obstacle)
-    with contextlib.closing(workspace := Workspace(plan, out, trial="a", claims=str(out))):
+    with contextlib.closing(workspace := Workspace(plan, out, trial="a")):
         workspace.build()
         variables = StartRecord(workspace=workspace.describe()).export(os.environ | workspace.list_variables())
         assert subprocess.check_output(words, env=variables, preexec_fn=workspace.enter) == expected
@@ -77,19 +77,6 @@ subprocess.run(["sh", "-c", "cat data/a/y >> log"])
         assert list(read_tree(project.out / f"trials/x-{x}/elsewhere").values()) == [x]
     assert read_tree("cache") == {"kept": "", "1": "1", "2": "2"}
     assert {name: Path(name).read_text() for name in FILES} == {**FILES, "model.pt": "0" * 2**21}
-
-
-@pytest.mark.wide
-def test_collisions_in_the_temporary_folder_are_named_and_a_saved_model_is_not_replaced(project):
-    project.write("""
-import numpy, safetensors.numpy
-(CONTROL / "log").write_text(X)
-safetensors.numpy.save_file({X: numpy.ones(1)}, CONTROL / "model")
-""")
-    text = project.run("1,2", "--at-once=1", status=1)
-    assert f"The trial x-1 writes {project.control}/model too" in project.read_trials("reason")[1]
-    assert b'{"1":' in (project.control / "model").read_bytes()
-    assert f"Several trials have overwritten {project.control}/log" in text
 
 
 @pytest.mark.wide

@@ -46,8 +46,8 @@ X == "shell" and os.system(". conf/b" + ".sh")
 
 
 def test_configuration_outside_the_project_is_frozen_or_noticed(confined):
-    write_files({"../named/a.yaml": "1", confined.control / "b.yaml": "1"})
-    confined.write("print('a', open(sys.argv[2]).read(), 'b', (CONTROL / 'b.yaml').read_text())\npause()")
+    write_files({"../named/a.yaml": "1", "../b.yaml": "1"})
+    confined.write("print('a', open(sys.argv[2]).read(), 'b', (CONTROL.parent / 'b.yaml').read_text())\npause()")
     words = (
         "--over=x=1,2",
         "--at-once=1",
@@ -59,7 +59,7 @@ def test_configuration_outside_the_project_is_frozen_or_noticed(confined):
     )
     command = confined.command("sweep", "--out=out", *words)
     confined.await_paused(1)
-    write_files({confined.control / "b.yaml": "2", "../named/a.yaml": "2"})
+    write_files({"../b.yaml": "2", "../named/a.yaml": "2"})
     confined.release()
     finish(command)
     assert confined.read_trials("metrics") == [{"a": 1, "b": 1}, {"a": 1, "b": 2}]
@@ -124,12 +124,14 @@ def test_trial_does_not_resume_unnoticed_from_another_at_an_absolute_path(confin
     confined.write(script.format(1))
     words = "--over=x=1,2", "--at-once=1", "--metric=acc", "job.py", "{x}"
     text = finish(confined.command("sweep", "--out=fixed", *words, home / "fixed"))
-    assert ("acc 2" in text, "which an earlier trial has written" in text) == (True, False)
+    assert "acc 2" in text
+    assert "acc 3" in finish(confined.command("sweep", "--out=fixed", "--over=x=3", *words[1:], home / "fixed"))
+    assert (home / "fixed").read_text() == "1"
     for length in 1, 2:
         confined.write(script.format(length))
         finish(confined.command("sweep", "--out=out", "--again", *words, home / "{trial}"))
     assert confined.read_trials("metrics") == [{"acc": 11}, {"acc": 22}]
-    assert (home / "x-2.1").read_text() == "2"
+    assert [(home / "x-2").read_text(), Path(f"out/earlier/x-2.1/elsewhere{home}/x-2").read_text()] == ["22", "2"]
 
 
 @pytest.mark.parametrize("target", ["sys.stdout", "open('log', 'w')"])
@@ -152,10 +154,10 @@ for epoch in range(2000):
 
 def test_results_under_absolute_arguments_come_back_from_a_host(project):
     project.write("for path in map(Path, sys.argv[2:]):\n    path.mkdir(parents=True), (path / 'best').write_text(X)")
-    paths = f"{project.folder}/runs/{{trial}}", f"{project.control}/{{trial}}"
+    paths = f"{project.folder}/runs/{{trial}}", f"{project.folder.parent}/models/{{trial}}"
     finish(project.command("sweep", "--out=out", "--hosts=a", "--over=x=1", "job.py", "{x}", *paths))
     assert project.read_files(1) == {"runs/x-1/best": "1"}
-    assert Path(f"{project.out}/trials/x-1/elsewhere{project.control}/x-1/best").read_text() == "1"
+    assert Path(f"{project.out}/trials/x-1/elsewhere{project.folder.parent}/models/x-1/best").read_text() == "1"
 
 
 def test_sweep_of_format_1_takes_further_seeds(project):

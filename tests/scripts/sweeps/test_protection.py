@@ -282,7 +282,7 @@ X == "2" and Path(os.path.expanduser("~/results"), "paper").write_text(X)
     assert found == {"results/paper": "mine", "results/log": "012"} | {
         name.format(x): x for x in "12" for name in ("runs/x-{}/model", "results/{}", ".cache/{}")
     }
-    assert f"What trials write in {home}/results is in each one's elsewhere/" in text
+    assert f"{home}/results has not taken all files of the trials (a name is taken)" in text
     assert Path(f"{project.out}/trials/x-2/elsewhere{home}/results/paper").read_text() == "2"
 
 

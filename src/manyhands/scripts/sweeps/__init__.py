@@ -6,7 +6,8 @@ folder       the results on disk
 runner       runs the trials of one machine, as many at once as `capacity` allows; start reading here
 slots        a running trial's number, port and GPUs
 keeper       the process around one trial, which copies its output
-trial_files  plans the trials' workspaces (`manyhands.engine.autostart.workspace`), and delivers what they write outside
+trial_files  plans the trials' workspaces (`manyhands.engine.autostart.workspace`)
+publication  moves what a finished trial has written outside the project to its real path
 inputs       what a trial has read, and whether that has changed since
 hosts        deals trials to the runners of ``--hosts``, through the `spool` of each and its `remote_spool`
 slurm        leaves that to a job array

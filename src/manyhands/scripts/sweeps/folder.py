@@ -4,7 +4,6 @@
     running/NAME.*/  an attempt that is under way
     trials/NAME/     a trial's ``result.json``, ``output.log`` and ``files/``
     earlier/NAME.N/  attempts that were interrupted or replaced
-    .claims/         which trial has written a file in place
 
 An attempt enters ``trials`` by one rename, which fails if another has. So a trial has one whole result, or none.
 """
@@ -15,7 +14,7 @@ import errno
 import itertools
 import json
 import os
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -27,8 +26,8 @@ from manyhands.errors import BadInput
 from manyhands.scripts.sweeps.settings import Settings, name_trial
 from manyhands.scripts.sweeps.sweep import ScriptSweep
 
-#: Format 2 has only added keys.
-FORMAT = 2
+#: Later formats have only added keys.
+FORMAT = 3
 RESULT_FILE, OUTPUT_FILE = "result.json", "output.log"
 #: In a trial's folder: what its tables and logs have held before it added to them.
 BEFORE = "before"
@@ -79,7 +78,6 @@ class SweepFolder:
         self.running = self.path / "running"
         self.trials = self.path / "trials"
         self.earlier = self.path / "earlier"
-        self.claims = self.path / ".claims"
 
     def has_sweep(self) -> bool:
         """Return whether a sweep has been stored here. A run's script may have written a file of the same name."""
@@ -90,7 +88,7 @@ class SweepFolder:
         """Return the stored sweep. Raises `BadInput`."""
         try:
             values = dict(json.loads((self.path / SWEEP_FILE).read_bytes()))
-            if values.pop("format") not in (1, FORMAT):
+            if values.pop("format") not in range(1, FORMAT + 1):
                 raise BadInput(f"A newer version of manyhands has written the sweep in {self.shown}. Use that one.")
             return ScriptSweep.from_dict(values)
         except (OSError, ValueError, TypeError, LookupError) as e:
@@ -101,7 +99,7 @@ class SweepFolder:
         self.path.mkdir(parents=True, exist_ok=True)
         with files.open_atomic(self.path / SWEEP_FILE) as file:
             json.dump({"format": FORMAT, **sweep.as_dict()}, file)
-        for folder in self.running, self.trials, self.earlier, self.claims:
+        for folder in self.running, self.trials, self.earlier:
             folder.mkdir(exist_ok=True)
 
     def get_record(self, settings: Settings) -> TrialRecord:
@@ -130,18 +128,6 @@ class SweepFolder:
         """Settle the attempts of a command that was killed."""
         for attempt in list(self.running.iterdir()):
             self.settle(attempt)
-
-    def drop_old_claims(self, replaced: Collection[str]) -> None:
-        """Let any trial write those files again that the user has removed.
-
-        The ``replaced`` trials must not resume from their own files, so those get a number as a suffix.
-        """
-        for claim in self.claims.iterdir():
-            trial, _, path = os.readlink(claim).partition(" ")
-            if trial in replaced and trial in path and os.path.exists(path):
-                os.rename(path, next(x for n in itertools.count(1) if not os.path.lexists(x := f"{path}.{n}")))
-            if not os.path.exists(path):
-                claim.unlink()
 
     def set_aside(self, attempt: Path) -> None:
         """Keep the files of an attempt that does not count."""

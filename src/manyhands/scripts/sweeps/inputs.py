@@ -58,8 +58,6 @@ class TrialLog:
             for entry in os.fsdecode((workspace.folder / CONTROL / LOG_FILE).read_bytes()).split("\0")[:-1]:
                 kind, number, text = entry.split(" ", 2)
                 self.entries[kind].setdefault(text, int(number))
-        #: The files that it has only added to, with their earlier sizes.
-        self.appended = {x: n for x, n in self.entries[audit.APPENDED].items() if x not in self.entries[audit.REPLACED]}
         self._continued = [path for path in written if self._has_read_original(path)]
 
     def _has_read_original(self, path: str) -> bool:
@@ -133,26 +131,20 @@ class TrialLog:
                 frozen = self._snapshot.files.get(path)
                 copy.write_bytes(frozen.content) if frozen else shutil.copyfile(path, copy)
 
-    def list_notes(self, claims: str, *, has_run: bool) -> list[str]:
+    def list_notes(self, tables: Collection[str], *, has_run: bool) -> list[str]:
         """Return the warnings about results that may not be the trial's own."""
-        notes = sorted(self.entries[audit.NOTE])
+        notes = []
         if has_run and not self.entries[audit.STARTED]:
             notes.append(
                 "The command has started no Python with manyhands, so it had no engine. If it sets PYTHONPATH, let "
                 "that keep the present value."
             )
-        if states := [x for x in self._continued if not is_metric_file(x) and not x.endswith(CONFIGURATION_SUFFIXES)]:
+        states = [x for x in self._continued if not is_metric_file(x) and not x.endswith(CONFIGURATION_SUFFIXES)]
+        if states := [x for x in states if x not in tables]:
             notes.append(
                 f"Trials read your {format_names(map(os.path.relpath, states))} and then write their own. If that is a "
                 "checkpoint, all of them resume from it: move it away, and add --rerun all."
             )
-        for path, modified_ns in self.entries[audit.READ].items():
-            if modified_ns < self._workspace.began_ns and os.path.islink(audit.name_claim(claims, path)):
-                return [
-                    *notes,
-                    f"Trials read {path}, which an earlier trial has written. If that is a checkpoint, their numbers "
-                    "are not their own: remove it, put {trial} into its path, and add --rerun all.",
-                ]
         return notes
 
 

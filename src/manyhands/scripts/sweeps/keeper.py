@@ -68,7 +68,6 @@ class TrialKeeper:
         frozen = {x: file.content for x in sweep.code if (file := snapshot.files.get(os.path.realpath(x)))}
         code = frozen | read_code(x for x in sweep.code if x not in frozen)
         self._sweep = dataclasses.replace(sweep, checksum=hash_code(code))
-        self._folder = folder
         self._files = TrialFiles(sweep, folder, snapshot)
         for warning in self._files.list_warnings():
             log.warning("%s", warning)
@@ -104,10 +103,9 @@ class TrialKeeper:
 
     def _keep(self, number: int, attempt: Path, slot: TrialSlot, runner: socket.socket) -> None:
         signals, sweep = _catch_signals(), self._sweep
-        workspace = Workspace(self._files.plan, attempt, trial=sweep.name(number), claims=str(self._folder.claims))
+        workspace = Workspace(self._files.plan, attempt, trial=sweep.name(number))
         with contextlib.closing(workspace):
             workspace.build()
-            self._files.hide_delivered(workspace)
             output, began = TrialOutput(attempt), time.monotonic()
             script, is_python = self._start_script(number, workspace, slot, output.inlet)
             try:
@@ -127,7 +125,9 @@ class TrialKeeper:
             return
         reason = f"ran for more than {sweep.timeout_s:g} s" if ending == "late" else ""
         reason = reason or self._files.find_rejected(workspace, output.denials, has_failed=bool(script.returncode))
-        notes = self._files.explain_denial() if output.denials and script.returncode and not reason else []
+        notes = (
+            self._files.explain_denial(output.denials) if output.denials and script.returncode and not reason else []
+        )
         reason = reason or describe_exit_code(script.returncode) * bool(script.returncode)
         record = TrialRecord(
             settings=sweep.grid[number],
@@ -143,22 +143,27 @@ class TrialKeeper:
             is_remote=sweep.is_remote,
             gpus=slot.gpus,
         )
-        self._collect(number, workspace, record, is_python=is_python).store(attempt)
+        self._collect(workspace, record, is_python=is_python).store(attempt)
 
-    def _collect(self, number: int, workspace: Workspace, record: TrialRecord, *, is_python: bool) -> TrialRecord:
+    def _collect(self, workspace: Workspace, record: TrialRecord, *, is_python: bool) -> TrialRecord:
         """Keep what a trial has written, and return its record with what it has read."""
         written = set(iter_written(workspace.root, workspace.stamps))
         trial_log = TrialLog(workspace, written)
         inputs = trial_log.hash_inputs(is_python=is_python, is_remote=record.is_remote)
         trial_log.keep_originals()
-        notes = [*record.notes, *trial_log.list_notes(str(self._folder.claims), has_run=not record.exit_code)]
-        if record.status == "done":
-            notes += self._files.deliver(workspace, written, trial_log.appended)
+        notes = [*record.notes, *self._files.explain_copies(workspace, written)]
+        self._files.keep_bytecode(workspace, written)
         with contextlib.suppress(FileNotFoundError):
             (workspace.folder / CONTROL / _REPORT_FILE).rename(workspace.folder / _REPORT_FILE)
         collect_files(workspace.folder, workspace.stamps, workspace.plan.snapshot.links)
-        if record.is_remote:
-            self._files.gather(workspace, number, trial_log.entries[audit.CLAIMED])
+        outputs = self._files.list_outputs(
+            workspace.folder, trial_log.entries[audit.APPENDED], trial_log.entries[audit.REPLACED]
+        )
+        if outputs.files and record.status == "done" and not record.is_remote:
+            outputs.store()
+        tables = [path for path, file in outputs.files.items() if not file.checksum]
+        inputs = {name: x for name, x in inputs.items() if name not in tables}  # which change with each trial
+        notes += trial_log.list_notes(tables, has_run=not record.exit_code)
         uses = trial_log.entries[audit.USED_GPU]
         return dataclasses.replace(record, notes=notes, inputs=inputs, has_used_gpu="True" in uses if uses else None)
 

@@ -14,6 +14,7 @@ from manyhands._internal.reports.progress_bar import ProgressBar
 from manyhands.errors import escape_controls
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.metrics import parse_metrics
+from manyhands.scripts.sweeps.publication import TrialOutputs
 from manyhands.scripts.sweeps.results import explain_failure
 from manyhands.scripts.sweeps.runner import TrialQueue
 from manyhands.scripts.sweeps.settings import format_settings, name_trial
@@ -23,9 +24,13 @@ log = logging.getLogger(__name__)
 
 
 class SweepProgress(TrialQueue):
-    """The command's own queue, with the trials that are missing. A context manager."""
+    """The command's own queue, with the trials that are missing. A context manager.
 
-    def __init__(self, sweep: ScriptSweep, folder: SweepFolder) -> None:
+    If the command ``is_owner`` of the folder, a trial's files with its name in their path are published as it ends.
+    """
+
+    def __init__(self, sweep: ScriptSweep, folder: SweepFolder, *, is_owner: bool = False) -> None:
+        self._is_owner = is_owner
         self.missing = folder.list_missing(sweep)
         super().__init__(self.missing)
         self._sweep = sweep
@@ -54,6 +59,8 @@ class SweepProgress(TrialQueue):
         self._failed += record.status == "failed"
         self._total_s += record.seconds or 0.0
         trial = self._folder.trials / name_trial(record.settings)
+        if self._is_owner:
+            TrialOutputs(trial).publish(trial.name)
         if record.status == "done":
             values = [
                 f"{x.name} {format_number(found.value)}"

@@ -14,6 +14,7 @@ from manyhands.launch.hosts.channel import CHUNK_B, HostMessage, keep_in_flight
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.launch.hosts.job import HostJob
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
+from manyhands.scripts.sweeps.publication import OUTPUTS_FILE
 from manyhands.scripts.sweeps.spool import MAX_OFFERED
 from manyhands.scripts.sweeps.sweep import ScriptSweep
 
@@ -109,6 +110,8 @@ class RemoteSpool:
             else:
                 target.mkdir()
                 self._copy(attempt, target)
+            if not self.host.is_in_place:
+                (target / OUTPUTS_FILE).unlink(missing_ok=True)  # a host decides nothing about where files go
             if record := self._folder.settle(target):
                 self._deliver(record)
         if not self._is_here:

@@ -54,6 +54,8 @@ class ScriptSweep:
     is_unprotected: bool = False
     #: The variables that carry options of the command, since a job may begin with an empty environment.
     variables: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    #: The files that earlier commands have published, which no trial may resume from.
+    masked: Sequence[str] = ()
     #: The folder in which the sweep was started, and how the shell spelled it.
     origins: Sequence[str] = ()
     is_on_slurm: bool = False

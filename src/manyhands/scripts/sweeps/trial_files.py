@@ -1,27 +1,15 @@
-"""What a sweep asks of its trials' workspaces, and what becomes of the files that they write outside the project."""
+"""What a sweep asks of its trials' workspaces, and which of their files are to be published."""
 
 import contextlib
-import itertools
 import os
 import re
-import shutil
-import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from manyhands.engine.autostart.workspace import landlock, places
-from manyhands.engine.autostart.workspace.audit import name_claim
+from manyhands.engine.autostart.workspace import landlock, overlay, places
 from manyhands.engine.autostart.workspace.copies import CopiedView
-from manyhands.engine.autostart.workspace.libc import copy_file
 from manyhands.engine.autostart.workspace.overlay import OverlayMounts
-from manyhands.engine.autostart.workspace.paths import (
-    COMMON,
-    OWN,
-    find_existing,
-    find_kind,
-    is_within,
-    is_within_any,
-)
+from manyhands.engine.autostart.workspace.paths import COMMON, OWN, find_existing, find_kind, is_within, is_within_any
 from manyhands.engine.autostart.workspace.plan import Workspace, WorkspacePlan
 from manyhands.engine.autostart.workspace.snapshot import (
     MAX_CODE_FILES,
@@ -29,19 +17,19 @@ from manyhands.engine.autostart.workspace.snapshot import (
     SYSTEM_FOLDERS,
     ProjectSnapshot,
     get_home,
-    iter_entries,
 )
-from manyhands.engine.autostart.workspace.written import ELSEWHERE, is_result
+from manyhands.engine.autostart.workspace.written import is_result, iter_files, place_new_file
 from manyhands.launch.hosts.files.names import format_names
 from manyhands.launch.hosts.job import iter_path_candidates, replace_paths
 from manyhands.scripts.sweeps.folder import SweepFolder
+from manyhands.scripts.sweeps.publication import TrialOutputs, describe_output
 from manyhands.scripts.sweeps.settings import fill_words, list_placeholders
 from manyhands.scripts.sweeps.sweep import ScriptSweep
 
 #: In the sweep's folder: the snapshot for the tasks of Slurm.
 SNAPSHOT_FILE = "slurm/snapshot.tar"
-#: The most files of earlier trials, once delivered, that are hidden from a later one.
-MAX_HIDDEN = 300
+#: A trial's needless copy of a file is named from this size on.
+MIN_NAMED_COPY_B = 2**24
 _CURE = "Move it away, give each trial a path of its own with {trial}, or let all write it with --shared"
 
 
@@ -70,7 +58,6 @@ class TrialFiles:
     def __init__(self, sweep: ScriptSweep, folder: SweepFolder, snapshot: ProjectSnapshot) -> None:
         self._sweep = sweep
         self._snapshot = snapshot
-        self._claims = str(folder.claims)
         for path in self._list_templates():
             folder_name = os.path.dirname(path.partition("{")[0])
             with contextlib.suppress(OSError):  # no view can add a folder to the root
@@ -78,15 +65,15 @@ class TrialFiles:
         spelled = places.list_spelled_paths(snapshot, [word.partition("{")[0] for word in _list_words(sweep)])
         kinds = places.choose_trial_places(snapshot, spelled)
         shared = list(map(os.path.realpath, sweep.shared))
-        kinds = {path: x for path, x in kinds.items() if not is_within_any(path, shared)} | dict.fromkeys(
-            shared, COMMON
-        )
-        self._outputs = [x for x in spelled if not is_within(snapshot.project, x)]
+        kinds = {path: x for path, x in kinds.items() if not is_within_any(path, shared)}
+        self._temporary = places.list_temporary_folders()
+        self._outputs = tuple(x for x in (get_home(), *spelled) if x not in self._temporary)
         self.plan = WorkspacePlan(
             snapshot,
-            kinds,
+            kinds | dict.fromkeys(shared, COMMON),
             [get_home(), *spelled],
             hidden=str(folder.path),
+            masked=[x for x in sweep.masked if not sweep.is_remote and not is_within_any(x, shared)],
             is_enforced=not sweep.is_unprotected,
         )
 
@@ -98,7 +85,7 @@ class TrialFiles:
         """Yield what the user has to know before the first trial."""
         plan = self.plan
         if len(self._snapshot.roots) >= MAX_ROOTS:
-            yield f"the project links to over {MAX_ROOTS} places; further caches and temporary files are not protected"
+            yield f"the project links to over {MAX_ROOTS} places; further ones in caches are not protected"
         if self._snapshot.lacks_code:
             yield f"the project has more than {MAX_CODE_FILES:,} files of code, so edits of some reach running trials"
         if not isinstance(plan.view, CopiedView):
@@ -123,11 +110,12 @@ class TrialFiles:
         """Return the reason for which a trial fails, if some lines of its output show a write that we have rejected."""
         view = self.plan.view
         private = view.areas if isinstance(view, OverlayMounts) else [workspace.root]
+        system = set(SYSTEM_FOLDERS) - {"/dev"}  # which has shared memory
         for line in lines:
             for name in re.findall(r"""(?<=['"‘])[^'"‘’]+(?=['"’])|[^\s'"‘’:]+""", line):
                 real = os.path.realpath(os.path.join(workspace.current, name))
                 is_ours = find_kind(self.plan.places, real) == OWN and not is_within_any(real, private)
-                is_users = os.access(find_existing(real), os.W_OK) and not is_within_any(real, SYSTEM_FOLDERS)
+                is_users = os.access(find_existing(real), os.W_OK) and not is_within_any(real, system)
                 if is_ours and is_users and (has_failed or is_within_any(real, self._snapshot.roots)):
                     shown = os.path.relpath(real) if is_within(real, self._snapshot.current) else real
                     if not os.path.lexists(real):
@@ -138,84 +126,38 @@ class TrialFiles:
                     return f"may not write {shown}, which belongs to you. {_CURE}"
         return ""
 
-    def explain_denial(self) -> list[str]:
+    def explain_denial(self, lines: Sequence[str]) -> list[str]:
         """Return the notes for a trial that has failed at a write without naming the file."""
+        if any("Value too large" in line for line in lines):
+            return [f"An overlay cannot change the files of another user or group. Set {overlay.VARIABLE}=0."]
         linked = self.plan.view.linked if isinstance(self.plan.view, CopiedView) else ()
         names = f", such as {format_names(map(os.path.relpath, linked))}" * bool(linked)
         return [f"A trial may have tried to change a file of yours that it has no copy of{names}. {_CURE}."]
 
-    def deliver(self, workspace: Workspace, written: Iterable[str], appended: Mapping[str, int]) -> list[str]:
-        """Move what is new from a view to the absolute paths that the script spells out; return notes on the rest.
-
-        The trial has only ``appended`` to some files, from these offsets on.
-        """
-        kept = set()
-        for path in written:
-            source, is_outside = workspace.root + path, not is_within_any(path, self._snapshot.roots)
-            is_spelled = is_outside and path.startswith(tuple(self._outputs))
-            if not is_result(path):
-                if path.endswith(".pyc") and (is_outside or "/lib/python" in path):  # or each trial would compile it
-                    _place_new_file(source, path, keeps=False)
-            elif is_spelled and path in appended and self._has_only_grown(source, path, appended[path]):
-                _append_tail(source, path, appended[path])
-            elif is_spelled and _place_new_file(source, path, keeps=self._sweep.is_remote or path in self._outputs):
-                with contextlib.suppress(FileExistsError):
-                    os.symlink(f"{workspace.trial} {path}", name_claim(self._claims, path))
-            elif is_outside and "/.cache/" not in path:
-                kept.add(find_existing(os.path.dirname(path)))
+    def explain_copies(self, workspace: Workspace, written: Collection[str]) -> list[str]:
+        """Return a note on the large files that a trial has opened for writing, and has left as they were."""
+        copies = (x for x in iter_files(workspace.root) if x not in written and x not in workspace.stamps)
+        large = [x for x in copies if os.lstat(workspace.root + x).st_size >= MIN_NAMED_COPY_B]
         return [
-            f"What trials write in {folder} is in each one's {ELSEWHERE}/. Name that folder with --shared to let them "
-            "write in place."
-            for folder in sorted(kept)[:1]
-        ]
+            f"Trials copy {format_names(map(os.path.relpath, large))}, since they open that for writing, as np.memmap "
+            'and SQLite do by default. Open it with mode="r" or ?mode=ro, or name it with --shared.'
+        ] * bool(large)
 
-    def _has_only_grown(self, source: str, target: str, offset: int) -> bool:
-        """Return whether a trial's file began as the target does. It may have written the first bytes itself."""
-        if os.path.islink(name_claim(self._claims, target)):
-            return False
-        with contextlib.suppress(OSError), open(source, "rb") as own, open(target, "rb") as log:
-            sizes_B = (min(2**20, offset - start) for start in range(0, offset, 2**20))
-            return all(own.read(size_B) == log.read(size_B) for size_B in sizes_B)
-        return not offset
+    def keep_bytecode(self, workspace: Workspace, written: Iterable[str]) -> None:
+        """Move the compiled modules of libraries to their real paths, or each trial would compile them."""
+        for path in (x for x in written if x.endswith(".pyc") and not is_result(x)):
+            if "/lib/python" in path or not is_within_any(path, self._snapshot.roots):
+                with contextlib.suppress(OSError):
+                    place_new_file(workspace.root + path, path)
 
-    def hide_delivered(self, workspace: Workspace) -> None:
-        """Keep what `deliver` has moved out of a trial's overlay, since the script might resume from it."""
-        for claim in itertools.islice(iter_entries(self._claims), MAX_HIDDEN * (self.plan.level == "overlay")):
-            with contextlib.suppress(OSError):
-                if find_kind(self.plan.places, path := os.readlink(claim).partition(" ")[2]) == OWN:
-                    os.makedirs(os.path.dirname(workspace.root + path), exist_ok=True)
-                    os.mknod(workspace.root + path, stat.S_IFCHR, 0)  # which marks a removed file
-
-    def gather(self, workspace: Workspace, number: int, claimed: Iterable[str]) -> None:
-        """On a host, copy what a trial has written in place into its folder, which travels to the user."""
-        for top in {*fill_words(self._list_templates(), self._sweep.grid[number]), *claimed}:
-            inner = (os.path.join(folder, name) for folder, _, names in os.walk(top) for name in names)
-            for path in filter(os.path.isfile, (top, *inner)):
-                is_shared = find_kind(self.plan.places, os.path.realpath(path)) == COMMON
-                if not is_shared and os.stat(path).st_ctime_ns >= workspace.began_ns - 10**7:
-                    (target := Path(f"{workspace.folder / ELSEWHERE}{path}")).parent.mkdir(parents=True, exist_ok=True)
-                    copy_file(path, str(target))
-
-
-def _append_tail(source: str, target: str, offset: int) -> None:
-    """Add a trial's lines to a log that all trials keep. Its own version stays among its files."""
-    with contextlib.suppress(OSError), open(source, "rb") as own:
-        os.makedirs(os.path.dirname(target), exist_ok=True)
-        with open(target, "ab") as log:
-            own.seek(offset)
-            shutil.copyfileobj(own, log, 2**20)
-
-
-def _place_new_file(source: str, target: str, *, keeps: bool) -> bool:
-    """Move or copy a file, unless the target exists or cannot be made. Return whether it is there."""
-    try:
-        os.makedirs(os.path.dirname(target), exist_ok=True)
-        open(target, "xb").close()
-    except OSError:
-        return False
-    try:
-        copy_file(source, target) if keeps else shutil.move(source, target)
-    except OSError:
-        os.unlink(target)
-        return False
-    return True
+    def list_outputs(self, attempt: Path, appended: Mapping[str, int], replaced: Collection[str]) -> TrialOutputs:
+        """Return what a collected attempt has written outside the project, apart from nameless temporary files."""
+        outputs = TrialOutputs(attempt)
+        for path in iter_files(outputs.locate("")):
+            is_named = path.startswith(self._outputs) or not is_within_any(path, self._temporary)
+            if is_named and not is_within_any(path, self._snapshot.roots):
+                with contextlib.suppress(OSError):
+                    outputs.files[path] = describe_output(
+                        outputs.locate(path), path, appended_at=appended.get(path), is_replaced=path in replaced
+                    )
+        return outputs

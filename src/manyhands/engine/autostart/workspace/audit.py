@@ -1,7 +1,7 @@
 """Runs in each Python of a workspace as an audit hook. It imports little, and the guarantee does not rest on it.
 
-It logs what a trial reads, and notices two trials that write the same file in place. In a copied view it replaces a
-link before the script writes through it: a file becomes a copy, and a folder a real one with links in it.
+It logs what a trial reads and writes. In a copied view it replaces a link before the script writes through it: a file
+becomes a copy, and a folder a real one with links in it.
 """
 
 import _thread
@@ -16,21 +16,12 @@ from types import ModuleType
 from typing import Any
 
 from manyhands.engine.autostart.startup.sitecustomize import ImportWatcher
-from manyhands.engine.autostart.workspace.paths import (
-    COMMON,
-    LINK_MARK,
-    OWN,
-    choose_target,
-    find_kind,
-    is_source,
-    is_within,
-    iter_parents,
-)
+from manyhands.engine.autostart.workspace import paths
+from manyhands.engine.autostart.workspace.paths import LINK_MARK, OWN, choose_target, find_kind, is_source, is_within
 
 #: The kinds of entries in the log. Each has a text and a number.
-STARTED, NOTE, USED_GPU = "started", "note", "gpu"
-READ, REPLACED, APPENDED, CLAIMED = "read", "replaced", "appended", "claimed"
-#: The most files of one suffix that a process logs, apart from code. Compilers write thousands, and loaders read more.
+STARTED, USED_GPU, READ, REPLACED, APPENDED = "started", "gpu", "read", "replaced", "appended"
+#: The most files of one suffix that a process logs, apart from code. Of further reads, it logs ``FOLDER/*.SUFFIX``.
 MAX_LOGGED = 200
 _MAX_LINK_DEPTH = 40
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -45,18 +36,10 @@ def watch_files(**settings: Any) -> None:
 
 
 class FileAudit:
-    """``root`` is that of a copied view, and empty in an overlay. A dry run has no ``trial`` and no ``claims``."""
+    """``root`` is that of a copied view, and empty in an overlay. A dry run has no ``trial``."""
 
     def __init__(
-        self,
-        *,
-        trial: str,
-        root: str,
-        project: str,
-        hidden: str,
-        places: Mapping[str, str],
-        log: str,
-        claims: str,
+        self, *, trial: str, root: str, project: str, hidden: str, places: Mapping[str, str], log: str
     ) -> None:
         self._trial = trial
         self._root = root
@@ -64,7 +47,6 @@ class FileAudit:
         self._hidden = hidden
         self._places = places
         self._log_file = log
-        self._claims = claims
         self._logged: dict[tuple[str, str], set[str]] = {}  # by the kind and the suffix
         self._busy: set[int] = set()  # the threads that are inside a handler
 
@@ -74,13 +56,13 @@ class FileAudit:
             "open": self._open,
             "exec": lambda code: self._note_read(getattr(code, "co_filename", "<")),
             "os.rename": self._move,
-            "os.remove": self._before_removal,
-            "os.truncate": lambda path, _: self._before_change(path),
-            "sqlite3.connect": self._connect,
         }
         if self._root:
             handlers |= {
                 "import": self._lead_imports,
+                "os.remove": lambda path, fd: self._check(self._locate(path, fd, follows=False)),
+                "os.truncate": lambda path, _: self._before_change(path),
+                "sqlite3.connect": self._connect,
                 "os.link": self._move,
                 "os.symlink": lambda _, path, fd: self._locate(path, fd, follows=False),
                 "os.mkdir": self._make_folder,
@@ -128,7 +110,7 @@ class FileAudit:
 
             @functools.wraps(original)
             def save(*args: Any, **kwargs: Any) -> Any:
-                self._handle(self._before_overwrite, args[1] if len(args) > 1 else kwargs.get(keyword), True)
+                self._handle(self._before_overwrite, args[1] if len(args) > 1 else kwargs.get(keyword))
                 return original(*args, **kwargs)
 
             save.__module__ = module.__name__  # where pickle finds it
@@ -140,18 +122,24 @@ class FileAudit:
         with contextlib.suppress(OSError), open(self._log_file, "ab") as file:  # the trial has ended
             file.write(os.fsencode(f"{kind} {number} {text}\0"))
 
-    def _is_new(self, kind: str, path: str) -> bool:
-        """Return whether a trial has yet to log a file, and has room for it."""
-        logged = self._logged.setdefault((kind, suffix := os.path.splitext(path)[1][:12].rstrip("0123456789")), set())
-        if not self._trial or path in logged or (len(logged) >= MAX_LOGGED and suffix != ".py"):
-            return False
-        logged.add(path)
-        return True
+    def _note(self, kind: str, path: str) -> None:
+        """Log a trial's file once, with its time if it is read, and otherwise with its size."""
+        stem, suffix = os.path.splitext(path)
+        logged = self._logged.setdefault((kind, suffix[:12].rstrip("0123456789")), set())
+        if len(logged) >= MAX_LOGGED and suffix != ".py" and path not in logged:
+            path = os.path.join(os.path.dirname(stem), f"*{suffix}")
+        if self._trial and path not in logged:
+            logged.add(path)
+            status = os.stat(path) if os.path.exists(path) else None
+            number = (status.st_mtime_ns if kind == READ else status.st_size) if status else 0
+            if status or kind != READ or "*" in path:
+                self._log(kind, os.path.realpath(path).removeprefix(self._root), number)
+            else:
+                logged.remove(path)  # it may be made later
 
     def _note_read(self, path: str) -> None:
-        if _is_users(path) and self._is_new(READ, path):
-            with contextlib.suppress(OSError):
-                self._log(READ, os.path.realpath(path).removeprefix(self._root), os.stat(path).st_mtime_ns)
+        if not (path.startswith(_LIBRARIES) or "-packages" in path or "__pycache__" in path):
+            self._note(READ, path)
 
     def _note_gpu(self) -> None:
         if is_initialized := getattr(sys.modules.get("torch.cuda"), "is_initialized", None):
@@ -178,7 +166,7 @@ class FileAudit:
         @functools.wraps(resolve)
         def realpath(filename: Any, **options: Any) -> Any:
             resolved, own = resolve(filename, **options), os.path.abspath(filename)
-            way = os.fsdecode(own), *iter_parents(os.fsdecode(own))
+            way = os.fsdecode(own), *paths.iter_parents(os.fsdecode(own))
             return (
                 own
                 if not is_within(os.fsdecode(resolved), self._root) and any(map(self._find_original, way))
@@ -231,35 +219,13 @@ class FileAudit:
             elif original and (os.path.isfile(original) or not os.path.exists(original)):
                 os.unlink(path)
 
-    # -- files that are written in place -------------------------------------------------------------------------------
+    # -- the events ----------------------------------------------------------------------------------------------------
 
-    def _check(self, path: str) -> str:
-        """Raise PermissionError if a change would reach a file of the user's. Return the kind of a real path."""
-        kind = find_kind(self._places, path) if path else COMMON
-        if kind == COMMON or (is_within(path, self._root) if self._root else kind == OWN):
-            return COMMON
-        if kind == OWN:
+    def _check(self, path: str) -> None:
+        """Raise PermissionError if a change would get past a copied view to a file of the user's."""
+        if self._root and path and not is_within(path, self._root) and find_kind(self._places, path) == OWN:
             owner = "a trial" if self._trial else "a dry run"
             raise PermissionError(errno.EACCES, f"Permission denied, since {owner} has no copy of this path", path)
-        return kind
-
-    def _claim(self, path: str, *, is_model: bool) -> None:
-        """Notice that another trial has written the same file. That is an error unless it may be a cache."""
-        if os.path.isdir(path) or self._check(path) == COMMON:  # tempfile announces its folder
-            return
-        is_minor = "/." in path or "__pycache__" in path or path.endswith(".lock")
-        if not is_model and (is_minor or not self._is_new(CLAIMED, path)):
-            return
-        with contextlib.suppress(FileExistsError):
-            os.symlink(f"{self._trial} {path}", claim := name_claim(self._claims, path))
-        self._log(CLAIMED, path)
-        if (owner := os.readlink(claim).partition(" ")[0]) != self._trial:
-            advice = "Use a relative path, put {trial} into it, or allow that with --shared"
-            if is_model:
-                raise PermissionError(errno.EACCES, f"The trial {owner} writes {path} too. {advice}")
-            self._log(NOTE, f"Several trials have overwritten {path}. {advice}.")
-
-    # -- the events ----------------------------------------------------------------------------------------------------
 
     def _open(self, path: Any, _: str | None, flags: int) -> None:
         if not isinstance(path, str | bytes | os.PathLike):
@@ -268,8 +234,8 @@ class FileAudit:
             self._before_overwrite(path)
         elif flags & _WRITING_FLAGS:
             self._before_change(path)
-            if flags & os.O_APPEND and self._is_new(APPENDED, real := os.path.realpath(os.fsdecode(path))):
-                self._log(APPENDED, real.removeprefix(self._root), os.path.getsize(real) if os.path.isfile(real) else 0)
+            if flags & os.O_APPEND:
+                self._note(APPENDED, os.fsdecode(path))
         if not flags & (os.O_TRUNC | os.O_WRONLY):
             self._note_read(os.fsdecode(path))
 
@@ -287,17 +253,15 @@ class FileAudit:
         if not os.path.lexists(place):
             self._check(place)
 
-    def _before_removal(self, path: Any, dir_fd: int) -> None:
-        self._check(self._locate(path, dir_fd, follows=False))
-
-    def _before_overwrite(self, path: Any, is_model: bool = False) -> None:
+    def _before_overwrite(self, path: Any) -> None:
         self._detach(place := self._locate(path), keeps_content=False)
-        self._note_replaced(place, is_model=is_model)
+        self._note_replaced(place)
 
-    def _note_replaced(self, place: str, *, is_model: bool = False) -> None:
-        self._claim(place, is_model=is_model)
-        if os.path.lexists(real := place.removeprefix(self._root)) and self._is_new(REPLACED, real):
-            self._log(REPLACED, real)
+    def _note_replaced(self, place: str) -> None:
+        if not os.path.isdir(place):  # tempfile announces its folder
+            self._check(place)
+        if place and os.path.lexists(real := place.removeprefix(self._root)):
+            self._note(REPLACED, real)
 
     def _move(self, source: Any, target: Any, source_fd: int, target_fd: int) -> None:
         self._detach(place := self._locate(source, source_fd, follows=False))
@@ -331,11 +295,6 @@ def name_claim(claims: str, path: str) -> str:
     import hashlib
 
     return os.path.join(claims, hashlib.sha256(os.fsencode(path)).hexdigest()[:32])
-
-
-def _is_users(path: str) -> bool:
-    """Return whether a path lies in no installation."""
-    return not (path.startswith(_LIBRARIES) or "-packages" in path or "__pycache__" in path)
 
 
 def _allow_other_mounts(rename: Callable[..., None]) -> Callable[..., None]:

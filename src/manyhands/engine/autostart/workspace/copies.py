@@ -8,7 +8,7 @@ import contextlib
 import itertools
 import os
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from manyhands.engine.autostart.workspace.libc import copy_file, try_clone
 from manyhands.engine.autostart.workspace.paths import (
@@ -30,10 +30,16 @@ NEAR_LEVELS, MAX_DISTANT_ENTRIES = 3, 1000
 
 
 class CopiedView:
-    """What the views in the folder ``hidden`` consist of. They leave that folder out, and lead to the ``seeds``."""
+    """What the views in the folder ``hidden`` consist of. They lead to the ``seeds``, and lack the ``masked`` files."""
 
     def __init__(
-        self, snapshot: ProjectSnapshot, places: Mapping[str, str], seeds: Iterable[str], *, hidden: str
+        self,
+        snapshot: ProjectSnapshot,
+        places: Mapping[str, str],
+        seeds: Iterable[str],
+        *,
+        hidden: str,
+        masked: Collection[str],
     ) -> None:
         self._places = places
         self._hidden = hidden
@@ -54,7 +60,9 @@ class CopiedView:
             distant.update(above := set(iter_parents(path)) - self._folders)
             is_small = os.path.isdir(path) and not any(itertools.islice(iter_entries(path), MAX_DISTANT_ENTRIES, None))
             self._folders |= above | ({path} if is_small else set())
-        self._skipped = {hidden, *snapshot.files, *common, *self._folders}
+        self._folders.update(x for path in masked for x in iter_parents(path))
+        distant.difference_update(map(os.path.dirname, masked))
+        self._skipped = {hidden, *masked, *snapshot.files, *common, *self._folders}
         self._other_links += common - self._folders
         needed = {x for path in seeds for x in (path, *iter_parents(path))}
         tops = []
@@ -68,7 +76,9 @@ class CopiedView:
                 elif not is_crowded or entry.path in needed:
                     self._other_links.append(entry.path)
         sizes_B: dict[str, int] = {}
-        for top in sorted(tops, key=lambda x: (x.is_dir(), not is_within(x.path, snapshot.current), x.path)):
+        for top in sorted(
+            tops, key=lambda x: (x.is_dir(), not is_within(x.path, snapshot.current), x.name[0] == ".", x.path)
+        ):
             sizes_B.update(self._add(top))
         for path in sorted(sizes_B, key=sizes_B.__getitem__):
             self._room_B -= sizes_B[path]

@@ -18,7 +18,7 @@ _MIN_VERSION = 2
 
 _CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
 _ASK_VERSION, _PATH_BENEATH, _NO_NEW_PRIVILEGES = 1, 1, 38
-_WRITE, _MAKE_FOLDER, _REMOVE_AND_MAKE, _MOVE, _TRUNCATE = 1 << 1, 1 << 7, 0x1FF << 4, 1 << 13, 1 << 14
+_WRITE, _REMOVE_AND_MAKE, _MOVE, _TRUNCATE = 1 << 1, 0x1FF << 4, 1 << 13, 1 << 14
 
 
 def get_version() -> int:
@@ -31,22 +31,18 @@ def is_available() -> bool:
     return get_version() >= _MIN_VERSION
 
 
-def restrict_writes(writable: Iterable[str], extensible: Iterable[str]) -> None:
-    """Permanently limit where this thread, and the threads and processes it starts, can write. Raises OSError.
-
-    Everything is allowed to ``writable`` files and below such folders. Below ``extensible`` ones, folders can be made.
-    """
+def restrict_writes(writable: Iterable[str]) -> None:
+    """Permanently limit this thread and all that it starts to some files and folders. Raises OSError."""
     write = _WRITE | (_TRUNCATE if get_version() >= COMPLETE_VERSION else 0)
     everything = write | _REMOVE_AND_MAKE | _MOVE
     rules = require_libc("syscall", _CREATE_RULESET, struct.pack("=Q", everything), 8, 0)
     try:
-        for paths, rights in ((writable, everything), (extensible, _MAKE_FOLDER)):
-            for path in paths:
-                with contextlib.suppress(OSError):  # it has just been removed
-                    descriptor = os.open(path, os.O_PATH)
-                    rule = struct.pack("=Qi", rights if os.path.isdir(descriptor) else rights & write, descriptor)
-                    call_libc("syscall", _ADD_RULE, rules, _PATH_BENEATH, rule, 0)
-                    os.close(descriptor)
+        for path in writable:
+            with contextlib.suppress(OSError):  # it has just been removed
+                descriptor = os.open(path, os.O_PATH)
+                rule = struct.pack("=Qi", everything if os.path.isdir(descriptor) else write, descriptor)
+                call_libc("syscall", _ADD_RULE, rules, _PATH_BENEATH, rule, 0)
+                os.close(descriptor)
         require_libc("prctl", _NO_NEW_PRIVILEGES, 1, 0, 0, 0)
         require_libc("syscall", _RESTRICT_SELF, rules, 0)
     finally:

@@ -7,6 +7,7 @@ below the view's root. The numbers are those of ``linux/sched.h`` and ``linux/mo
 import contextlib
 import os
 import re
+import stat
 import struct
 import subprocess
 import sys
@@ -24,6 +25,8 @@ from manyhands.engine.autostart.workspace.paths import (
     iter_parents,
     iter_parts_without,
 )
+from manyhands.engine.autostart.workspace.places import SHARED_MEMORY
+from manyhands.engine.autostart.workspace.snapshot import is_foreign
 from manyhands.engine.autostart.workspace.written import remove_tree
 
 #: With the value 0, workspaces are copies even where an overlay works.
@@ -58,10 +61,11 @@ class OverlayMounts:
     def __init__(
         self, places: Mapping[str, str], seeds: Iterable[str], *, current: str, hidden: str, frozen: Collection[str]
     ) -> None:
-        self._places = places
+        is_extended = any(is_within(x, SHARED_MEMORY) and not os.path.isdir(x) for x in places)  # by the script's files
+        self._places = places = {**places, SHARED_MEMORY: OWN} if is_extended else places
         self._current = current
         self._hidden = hidden
-        own = [path for path, kind in places.items() if kind == OWN]
+        own = [path for path, kind in places.items() if kind == OWN and os.path.exists(path)]
         seeds = [x for x in {current, *own, *map(find_existing, seeds)} if find_kind(places, x) == OWN]
         # Without privileges, the kernel rejects an overlay that would uncover what lies under another mount.
         divided = {os.sep, *(parent for point in list_mounts() for parent in iter_parents(point))}
@@ -72,7 +76,7 @@ class OverlayMounts:
         self.areas = [x for x in tops if tops.isdisjoint(iter_parents(x))]
         self._binds = [x for x in own if not is_within_any(x, self.areas)]
         holes = set(own) - single
-        for path in places.keys() - own:
+        for path in (x for x, kind in places.items() if kind != OWN):
             self._binds += iter_parts_without(path, holes) if is_within_any(path, self.areas) else [path]
         self._binds += single
         self.areas += single.intersection(frozen)
@@ -84,10 +88,12 @@ class OverlayMounts:
             path = parent
         return path
 
-    def build(self, root: str) -> None:
-        """Make the folders of a view."""
-        for folder in self._folders:
+    def build(self, root: str, masked: Collection[str] = ()) -> None:
+        """Make the folders of a view, in which the ``masked`` files are missing."""
+        for folder in {*self._folders, *map(os.path.dirname, masked)}:
             os.makedirs(root + folder, exist_ok=True)
+        for path in masked:
+            os.mknod(root + path, stat.S_IFCHR, 0)  # which marks a removed file
         if is_within_any(self._hidden, self.areas) and self._hidden not in self._binds:
             for folder in self._hidden, *(x for x in self._binds if is_within(x, self._hidden)):
                 os.makedirs(root + folder, exist_ok=True)
@@ -140,8 +146,7 @@ class OverlayMounts:
         """Return why views in a folder cannot be overlays, or nothing. It tries one in a child process."""
         if not is_within_any(self._current, self.areas):
             return "another disk is mounted inside the current folder"
-        status = os.stat(self._current)
-        if os.geteuid() and (status.st_uid, status.st_gid) != (os.geteuid(), os.getegid()):
+        if is_foreign(self._current):
             return "the current folder belongs to another user or group"
         probe = tempfile.mkdtemp(prefix=".probe-", dir=folder)
         try:

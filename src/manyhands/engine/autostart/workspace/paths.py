@@ -7,8 +7,6 @@ from collections.abc import Collection, Iterator, Mapping
 OWN = "own"
 #: All scripts write these in place: caches, devices, and what ``--shared`` names.
 COMMON = "common"
-#: So they do these, but two trials are not meant to write the same file there.
-TEMPORARY = "temporary"
 
 #: The targets of our links begin with this, which tells them from the script's own.
 LINK_MARK = "/."
@@ -46,9 +44,9 @@ def find_existing(path: str) -> str:
 def find_kind(places: Mapping[str, str], path: str) -> str:
     """Return the kind of the innermost place that holds a path without links.
 
-    >>> places = {"/tmp": TEMPORARY, "/tmp/project": OWN}
-    >>> find_kind(places, "/tmp/a"), find_kind(places, "/tmp/project/a"), find_kind(places, "/home/a")
-    ('temporary', 'own', 'own')
+    >>> places = {"/data": COMMON, "/data/project": OWN}
+    >>> find_kind(places, "/data/a"), find_kind(places, "/data/project/a"), find_kind(places, "/home/a")
+    ('common', 'own', 'own')
     """
     return next((places[x] for x in (path, *iter_parents(path)) if x in places), OWN)
 

@@ -1,6 +1,8 @@
 """Decides which paths a script writes in place. All others are its own, so what is missed here damages nothing."""
 
 import contextlib
+import getpass
+import glob
 import itertools
 import os
 import re
@@ -8,16 +10,7 @@ import sys
 import tempfile
 from collections.abc import Collection, Sequence
 
-from manyhands.engine.autostart.workspace.paths import (
-    COMMON,
-    OWN,
-    TEMPORARY,
-    find_existing,
-    find_kind,
-    is_within,
-    is_within_any,
-    iter_parents,
-)
+from manyhands.engine.autostart.workspace.paths import COMMON, OWN, find_existing, find_kind, is_within, is_within_any
 from manyhands.engine.autostart.workspace.snapshot import (
     SYSTEM_FOLDERS,
     ProjectSnapshot,
@@ -26,9 +19,13 @@ from manyhands.engine.autostart.workspace.snapshot import (
     list_hidden_folders,
 )
 
-#: Limits on what is looked up: spelled paths, and entries beside a project in the temporary folder.
-MAX_SPELLED, MAX_NEIGHBORS = 300, 50
+#: Limits on what is looked up: spelled paths, and the entries of a temporary folder and of each folder in that.
+MAX_SPELLED, MAX_TEMPORARY, MAX_INNER = 300, 200, 20
 DEVICES = "/dev", "/proc"
+SHARED_MEMORY = "/dev/shm"
+#: The caches in the home folder. The first are made if they are missing, or each trial would fill one of its own.
+_MADE_CACHES = ".cache", *(".triton", ".nv") * (sys.platform == "linux")
+_OTHER_CACHES = "Library/Caches", ".*/cache", ".ccache", ".cupy", ".keras", ".matplotlib", ".torch"
 #: It begins with a fixed character, which makes the search ten times as fast.
 _ABSOLUTE_PATH = re.compile(rb"""/(?<![\w./})\]<*$-]/)[\w.@+~-][^\s'"`,;:(){}\[\]<>|*%$\\]*""")
 _CACHE_VARIABLE = re.compile(r".*CACHE.*|HF_HOME|TORCH_HOME|TORCH_EXTENSIONS_DIR|MPLCONFIGDIR")
@@ -36,9 +33,17 @@ _SHELL_VARIABLES = "HOME", "PWD", "OLDPWD", "SHELL", "_"
 
 
 def list_temporary_folders() -> list[str]:
-    """Return the folders in which programs meet."""
-    folders = tempfile.gettempdir(), "/tmp", "/var/tmp", "/dev/shm", "/run/user", "/run/lock"
+    """Return the folders for temporary files, the default one first."""
+    folders = tempfile.gettempdir(), "/tmp", "/var/tmp"
     return list(dict.fromkeys(map(os.path.realpath, filter(os.path.isdir, folders))))
+
+
+def get_compiler_cache() -> str:
+    """Return the folder in which `torch.compile` keeps its results by default."""
+    user = f"uid_{os.getuid()}"
+    with contextlib.suppress(OSError):
+        user = getpass.getuser()
+    return os.path.join(tempfile.gettempdir(), f"torchinductor_{user}")
 
 
 def list_cache_variables() -> list[str]:
@@ -55,29 +60,29 @@ def list_spelled_paths(snapshot: ProjectSnapshot, words: Sequence[str]) -> list[
         text = text.replace(home, b" /~/")
     values += map(os.fsdecode, _ABSOLUTE_PATH.findall(text))
     expanded = (os.path.expanduser(re.sub(r"^/~", "~", value)) for value in dict.fromkeys(values))
-    absolute = (x for x in expanded if os.path.isabs(x) and "\0" not in x and not is_within_any(x, SYSTEM_FOLDERS))
-    paths = map(os.path.realpath, itertools.islice(absolute, MAX_SPELLED))
+    absolute = (x for x in expanded if os.path.isabs(x) and "\0" not in x)
+    users = (x for x in absolute if x.startswith(f"{SHARED_MEMORY}/") or not is_within_any(x, SYSTEM_FOLDERS))
+    paths = map(os.path.realpath, itertools.islice(users, MAX_SPELLED))
     return [x for x in dict.fromkeys(paths) if find_existing(x) != os.sep and not is_within_any(x, snapshot.roots)]
 
 
 def choose_trial_places(snapshot: ProjectSnapshot, spelled: Collection[str]) -> dict[str, str]:
-    """Return the places of a trial, which shares caches, the Python and temporary folders with all others."""
-    home = get_home()
+    """Return the places of a trial, which shares caches, the Python, devices and sockets with all others."""
+    home, temporary = get_home(), list_temporary_folders()
     own = [root for root in snapshot.roots if not is_within(home, root)]  # a sweep may start in the home folder
-    moved = [x for name in list_cache_variables() if not is_within_any(x := os.environ[name], own)]
-    for path in f"{home}/.cache", *moved:
+    caches = [f"{home}/{name}" for name in _MADE_CACHES] + [get_compiler_cache()]
+    caches += (x for name in list_cache_variables() if not is_within_any(x := os.environ[name], own))
+    for path in caches:
         with contextlib.suppress(OSError):
-            os.mkdir(path, 0o700)  # or each trial would fill one of its own
-    caches = [*list_hidden_folders(), f"{home}/Library/Caches", *moved]
-    temporary = list_temporary_folders()
-    places = dict.fromkeys(DEVICES, COMMON)
-    for path in map(os.path.realpath, [*caches, sys.prefix, sys.base_prefix]):
+            os.mkdir(path, 0o700)
+    caches += (x for pattern in _OTHER_CACHES for x in glob.glob(f"{glob.escape(home)}/{pattern}"))
+    places = dict.fromkeys(filter(os.path.isdir, [*map(os.path.realpath, list_hidden_folders()), *temporary]), OWN)
+    places |= dict.fromkeys([*DEVICES, *_list_sockets(temporary)], COMMON)
+    for path in map(os.path.realpath, [*caches, sys.prefix, sys.base_prefix, "/run/user", "/run/lock"]):
         if os.path.isdir(path) and not is_within(snapshot.current, path) and not is_within_any(path, own):
             places[path] = COMMON
-    places |= dict.fromkeys([home] * (home != os.sep and os.path.isdir(home)), OWN)
-    places |= dict.fromkeys(temporary, TEMPORARY)
-    places |= {root: OWN for root in snapshot.roots if root not in temporary or root == snapshot.current}
-    places |= dict.fromkeys(_list_neighbors(snapshot.project, places, spelled), OWN)
+    places |= dict.fromkeys([home] * (home != os.sep and os.path.isdir(home)) + snapshot.roots, OWN)
+    places |= {x: OWN for x in spelled if is_within(x, SHARED_MEMORY) and not is_within_any(x, caches)}
     for path in snapshot.files:
         if find_kind(places, path) != OWN:
             folder = os.path.dirname(path)
@@ -86,15 +91,8 @@ def choose_trial_places(snapshot: ProjectSnapshot, spelled: Collection[str]) -> 
     return places
 
 
-def _list_neighbors(project: str, places: dict[str, str], spelled: Collection[str]) -> list[str]:
-    """Return what relative paths reach from a project in a temporary folder, unless an absolute one names it, too."""
-    neighbors: list[str] = []
-    for folder in iter_parents(project):
-        if folder in places or find_kind(places, folder) != TEMPORARY:
-            break
-        if any(is_within(path, folder) for path in spelled):
-            entries = (x.path for x in itertools.islice(iter_entries(folder), MAX_NEIGHBORS) if not x.is_symlink())
-            neighbors += (x for x in entries if x not in places and not any(is_within(path, x) for path in spelled))
-        else:
-            neighbors.append(folder)
-    return neighbors
+def _list_sockets(folders: Sequence[str]) -> list[str]:
+    """Return the sockets and pipes of servers, such as ssh's agent or NVIDIA's MPS, which an overlay would cut off."""
+    entries = [x for folder in folders for x in itertools.islice(iter_entries(folder), MAX_TEMPORARY)]
+    inner = (itertools.islice(iter_entries(x.path), MAX_INNER) for x in entries if x.is_dir(follow_symlinks=False))
+    return [x.path for x in itertools.chain(entries, *inner) if not (x.is_symlink() or x.is_dir() or x.is_file())]

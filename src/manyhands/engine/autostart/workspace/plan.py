@@ -1,9 +1,11 @@
 """Chooses how a script's writes are kept apart on this machine, and builds and enters its workspaces."""
 
 import contextlib
+import itertools
 import json
 import os
 import re
+import shutil
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
@@ -14,18 +16,20 @@ from manyhands.engine.autostart.workspace.copies import CopiedView
 from manyhands.engine.autostart.workspace.paths import (
     COMMON,
     OWN,
-    TEMPORARY,
     find_existing,
     find_kind,
     is_within,
     is_within_any,
     iter_parts_without,
 )
-from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot
+from manyhands.engine.autostart.workspace.places import MAX_TEMPORARY, SHARED_MEMORY, get_compiler_cache
+from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot, iter_entries
 from manyhands.engine.autostart.workspace.written import CONTROL, FILES, ROOT, WORK, Stamp, read_stamp, remove_tree
 
 #: In the control folder: what `audit` logs.
 LOG_FILE = "log"
+#: In the workspace's folder: what a trial has left in a temporary folder of its own.
+TEMPORARY = "temporary"
 #: How far the access time of a snapshot's copy precedes its modification. A later one shows that the script read it.
 UNREAD_NS = 3 * 10**9
 _PATH_IN_WORD = re.compile(r"""^(?:[\w.-]+=)?(/.*)|(?<=['"])(/[^'"]*)""", re.DOTALL)
@@ -34,8 +38,8 @@ _PATH_IN_WORD = re.compile(r"""^(?:[\w.-]+=)?(/.*)|(?<=['"])(/[^'"]*)""", re.DOT
 class WorkspacePlan:
     """What all workspaces in the folder ``hidden`` have in common.
 
-    Besides its own ``places``, a script may write near the ``seeds``. Unless it ``is_enforced``, it has neither
-    an overlay nor Landlock.
+    Besides its own ``places``, a script may write near the ``seeds``. It does not see the ``masked`` files. Unless it
+    ``is_enforced``, it has neither an overlay nor Landlock.
     """
 
     def __init__(
@@ -45,12 +49,14 @@ class WorkspacePlan:
         seeds: Sequence[str],
         *,
         hidden: str,
+        masked: Sequence[str] = (),
         is_enforced: bool = True,
     ) -> None:
         self.snapshot = snapshot
         self.places = dict(places)
         self.seeds = tuple(seeds)
         self.hidden = hidden
+        self.masked = [x for x in masked if x not in snapshot.files]
         #: Files that are written in place, with others beside them: databases, and files that do not exist yet.
         self.databases = [x for x, kind in places.items() if kind == COMMON and _may_be_database(x)]
         #: Why there is no overlay.
@@ -59,7 +65,7 @@ class WorkspacePlan:
         if is_enforced and overlay.is_wanted():
             self.view = overlay.OverlayMounts(
                 {path: kind for path, kind in places.items() if path not in self.databases},
-                [*seeds, *self.databases],
+                [*seeds, *self.databases, *snapshot.foreign],
                 current=snapshot.current,
                 hidden=hidden,
                 frozen=snapshot.files,
@@ -71,7 +77,7 @@ class WorkspacePlan:
         if not self.obstacle:
             self.level = "overlay"
             return
-        self.view = CopiedView(snapshot, places, seeds, hidden=hidden)
+        self.view = CopiedView(snapshot, places, seeds, hidden=hidden, masked=self.masked)
         if any(is_within_any(os.path.dirname(x), snapshot.roots) for x in self.databases):
             self.level = "none"  # Landlock could allow a database's journal only with all else in its folder
 
@@ -85,9 +91,9 @@ def _may_be_database(path: str) -> bool:
 
 
 class Workspace:
-    """One script's workspace in ``folder``. ``claims`` is a folder of all trials; a dry run has none."""
+    """One script's workspace in ``folder``. A dry run has no ``trial``."""
 
-    def __init__(self, plan: WorkspacePlan, folder: Path, *, trial: str = "", claims: str = "") -> None:
+    def __init__(self, plan: WorkspacePlan, folder: Path, *, trial: str = "") -> None:
         self.plan = plan
         self.folder = folder
         self.root = str(folder / ROOT)
@@ -95,8 +101,7 @@ class Workspace:
         self.stamps: dict[str, Stamp | None] = {}
         self.began_ns = time.time_ns()
         self.trial = trial
-        self._temporary = ""
-        self._aliases = {"control": str(folder / CONTROL), **({"claims": claims} if claims else {})}
+        self._aliases = {"control": str(folder / CONTROL)}
         self._aliases |= {f"shared-{n}": os.path.dirname(path) for n, path in enumerate(plan.databases)}
         #: What precedes a real path in the script's view.
         self.prefix = "" if plan.level == "overlay" else self.root
@@ -107,7 +112,10 @@ class Workspace:
         plan, root = self.plan, self.root
         for name in CONTROL, WORK:
             (self.folder / name).mkdir()
-        self.stamps = {path: read_stamp(root + path) for path in plan.view.build(root) or ()}
+        if isinstance(plan.view, CopiedView):
+            self.stamps = {path: read_stamp(root + path) for path in plan.view.build(root)}
+        else:
+            plan.view.build(root, plan.masked)
         for folder in set(map(os.path.dirname, [*plan.snapshot.files, *plan.databases])):
             os.makedirs(root + folder, exist_ok=True)
         for path, file in plan.snapshot.files.items():
@@ -123,12 +131,16 @@ class Workspace:
                 os.symlink(os.path.join(self.locate(f"shared-{number}"), os.path.basename(path)), root + path)
         os.symlink(ROOT + plan.snapshot.current, self.folder / FILES)
         temporary = os.path.realpath(tempfile.gettempdir())
-        is_divided = any(is_within(path, temporary) for path, kind in plan.places.items() if kind == OWN)
-        if self.trial and plan.level == "landlock" and is_divided:  # then no file can be made directly in it
-            self._temporary = tempfile.mkdtemp(prefix="trial-")
+        is_covered = isinstance(plan.view, overlay.OverlayMounts) and is_within_any(temporary, plan.view.areas)
+        if self.trial and not is_covered and find_kind(plan.places, temporary) == OWN:
+            # It lies beside the user's, since the view may be on a network disk, and its path is too long for sockets.
+            found = {x.path for x in itertools.islice(iter_entries(temporary), MAX_TEMPORARY)} | {get_compiler_cache()}
+            self._aliases[TEMPORARY] = tempfile.mkdtemp(prefix="trial-")
+            for name in set(map(os.path.basename, found)):
+                os.symlink(os.path.join(temporary, name), os.path.join(self._aliases[TEMPORARY], name))
 
     def locate(self, name: str) -> str:
-        """Return the path at which the script finds the real folder ``control`` or ``claims``."""
+        """Return the path at which the script finds a real folder, such as ``control``."""
         return self._aliases[name] if self.prefix else overlay.get_alias(name)
 
     def lead(self, word: str) -> str:
@@ -156,14 +168,16 @@ class Workspace:
                 "hidden": self.plan.hidden,
                 "places": self.plan.places | dict.fromkeys(self._aliases.values() if self.prefix else (), COMMON),
                 "log": os.path.join(self.locate("control"), LOG_FILE),
-                "claims": self.locate("claims") if self.trial else "",
             }
         )
 
     def list_variables(self) -> dict[str, str]:
         """Return what has to change in the script's environment."""
-        home = {"HOME": self.lead(os.path.expanduser("~"))} if self.prefix else {}
-        return {"PWD": self.current, **home} | ({"TMPDIR": self._temporary} if self._temporary else {})
+        paths = {name: x for name, x in os.environ.items() if self.trial and self.prefix and os.path.isabs(x)}
+        variables = {name: self.lead(x) for name, x in paths.items() if os.path.realpath(x) in self.plan.seeds}
+        variables["PWD"] = self.current
+        variables |= {"HOME": self.lead(os.path.expanduser("~"))} if self.prefix else {}
+        return variables | ({"TMPDIR": self.locate(TEMPORARY)} if TEMPORARY in self._aliases else {})
 
     def enter(self) -> None:
         """Confine this process, which must have one thread and is about to run the script. Raises OSError."""
@@ -176,11 +190,15 @@ class Workspace:
             own = [path for path, kind in plan.places.items() if kind == OWN]
             # A cache has to take new files beside one of which the view has a copy.
             holes = [x for x in own if x not in self.stamps or find_kind(plan.places, os.path.dirname(x)) != COMMON]
+            holes = [x for x in holes if os.path.exists(x) and not is_within(x, SHARED_MEMORY)]  # semaphores need it
             others = [x for path in plan.places.keys() - own for x in iter_parts_without(path, holes)]
-            temporary = [path for path, kind in plan.places.items() if kind == TEMPORARY]
-            landlock.restrict_writes([self.root, *self._aliases.values(), *others], temporary)
+            landlock.restrict_writes([self.root, *self._aliases.values(), *others])
 
     def close(self) -> None:
-        """Remove what lies outside the workspace's folder."""
-        if self._temporary:
-            remove_tree(self._temporary)
+        """Move what the script has left outside into the workspace's folder."""
+        if temporary := self._aliases.get(TEMPORARY):
+            for entry in (x for x in list(iter_entries(temporary)) if not x.is_symlink()):
+                with contextlib.suppress(OSError):  # a socket
+                    (self.folder / TEMPORARY).mkdir(exist_ok=True)
+                    shutil.move(entry, self.folder / TEMPORARY)
+            remove_tree(temporary)

@@ -57,6 +57,10 @@ class ProjectSnapshot:
         self.links: dict[str, str] = {}
         #: The project, and all that its links and its relative paths lead to.
         self.roots = list(dict.fromkeys([self.current, self.project]))
+        #: Files that are too large or too many to be taken.
+        self.others: list[str] = []
+        #: The folders of another user or group, which the kernel does not copy into an overlay.
+        self.foreign: list[str] = []
         #: Whether the project has more code than is taken.
         self.lacks_code = False
         self._skipped = skipped
@@ -81,8 +85,7 @@ class ProjectSnapshot:
 
     def _add_named_roots(self, texts: Sequence[bytes]) -> None:
         for name in dict.fromkeys(name for text in texts for name in _PATH_ABOVE.findall(text)):
-            if os.path.exists(path := os.path.realpath(name.decode())):
-                self._add_root(path)
+            self._add_root(os.path.realpath(name.decode()))
 
     def _add_root(self, path: str) -> bool:
         """Add a place outside the project, if it is the user's. Return whether it lies in such a root."""
@@ -114,6 +117,8 @@ class ProjectSnapshot:
             for entry in entries:
                 if entry.is_symlink():
                     self._add_link(entry)
+                elif entry.is_dir():
+                    self.foreign += [entry.path] * (is_foreign(entry.path) and os.access(entry, os.W_OK))
                 elif not is_data or (_rank(entry.name) < 2 and not entry.name.endswith(".json")):
                     found += [entry.path] * entry.is_file()
         return found
@@ -124,6 +129,7 @@ class ProjectSnapshot:
                 self._take(path, max_B=min(MAX_FILE_B, MAX_TOTAL_B - self._total_B))
             else:
                 self.lacks_code |= not _rank(path) and path not in self.files
+        self.others += (path for path in paths if path not in self.files)
 
     def _take(self, path: str, *, max_B: int | None) -> None:
         with contextlib.suppress(OSError):
@@ -158,8 +164,15 @@ def get_home() -> str:
 
 
 def list_hidden_folders() -> list[str]:
-    """Return those of the home folder, in which programs keep their caches."""
+    """Return those of the home folder, in which programs keep their caches and their state."""
     return [x.path for x in iter_entries(get_home()) if x.name[0] == "." and x.name != ".git" and x.is_dir()]
+
+
+def is_foreign(path: str) -> bool:
+    """Return whether a path belongs to a user or a group that is unknown in this user's namespace."""
+    with contextlib.suppress(OSError):
+        return bool(os.geteuid()) and ((status := os.stat(path)).st_uid, status.st_gid) != (os.geteuid(), os.getegid())
+    return False
 
 
 def _find_repository(current: str) -> str:

@@ -1,6 +1,7 @@
 """Finds what a script has written in its view, and keeps only that."""
 
 import contextlib
+import errno
 import os
 import re
 import shutil
@@ -29,14 +30,19 @@ def read_stamp(path: str) -> Stamp | None:
     return None
 
 
-def iter_written(root: str, stamps: Mapping[str, Stamp | None], folder: str = "") -> Iterator[str]:
-    """Yield the real paths of the files in a view that differ from their ``stamps``, or else from their originals."""
+def iter_files(root: str, folder: str = "") -> Iterator[str]:
+    """Yield the real paths of the files and links in a view."""
     for entry in _list_entries(root + folder):
-        path = f"{folder}/{entry.name}"
         if entry.is_dir(follow_symlinks=False):
-            yield from iter_written(root, stamps, path)
-        elif entry.is_file(follow_symlinks=False) and read_stamp(entry.path) != (stamps.get(path) or read_stamp(path)):
-            yield path
+            yield from iter_files(root, f"{folder}/{entry.name}")
+        elif entry.is_symlink() or entry.is_file():
+            yield f"{folder}/{entry.name}"
+
+
+def iter_written(root: str, stamps: Mapping[str, Stamp | None]) -> Iterator[str]:
+    """Yield the real paths of the files in a view that differ from their ``stamps``, or else from their originals."""
+    files = (path for path in iter_files(root) if not os.path.islink(root + path))
+    return (path for path in files if read_stamp(root + path) != (stamps.get(path) or read_stamp(path)))
 
 
 def is_result(path: str) -> bool:
@@ -101,6 +107,24 @@ def _settle_link(root: str, original: str, results: set[str]) -> None:
     elif is_within(target, root) or (os.path.isabs(target) and any(is_within(x, target) for x in results)):
         os.unlink(link)
         os.symlink(os.path.relpath(root + target.removeprefix(root), os.path.dirname(link)), link)
+
+
+def place_new_file(source: str, target: str) -> None:
+    """Move a file or a link, also between disks, so that it appears whole. Raises OSError if the target exists."""
+    if os.path.lexists(target):
+        raise FileExistsError(errno.EEXIST, "a name is taken")
+    os.makedirs(os.path.dirname(target), exist_ok=True)
+    new = Path(target).with_name(f".manyhands-{os.urandom(4).hex()}")
+    try:
+        try:
+            os.link(source, new, follow_symlinks=False)
+        except OSError:
+            shutil.copy2(source, new, follow_symlinks=False)
+        open(target, "xb").close()
+        new.replace(target)
+    finally:
+        new.unlink(missing_ok=True)
+    os.unlink(source)
 
 
 def remove_tree(top: str) -> None:
