@@ -16,7 +16,7 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.wide
 
-CHILD = "subprocess.Popen([sys.executable, '-c', 'import signal; signal.pause()'], start_new_session={})\n"
+CHILD = "subprocess.Popen(['sleep', '999'], start_new_session={}, stdout=(null := subprocess.DEVNULL), stderr=null)\n"
 
 
 def test_values_reach_the_script_as_they_are(project):
@@ -115,13 +115,73 @@ def test_ended_command_leaves_no_orphan_and_no_half_result(project, number):
 
 
 def test_killed_trial_starts_again_but_not_for_ever(project):
-    project.write(CHILD.format(False) + "os.kill(os.getpid(), 9) if X == '2' else pause()")
+    project.write("child = " + CHILD.format(False) + "os.kill(os.getpid(), 9) if X == '2' else pause()\nchild.kill()")
     command = project.start("1,2", "--at-once=1")
     psutil.Process(project.await_paused(1)[0]).parent().kill()
     project.await_paused(2)
     project.release()
     assert "x=2 was killed 3 times" in finish(command, 1)
     assert project.list_started() == list("11222")
+    project.await_no_orphans()
+
+
+SAVES = """
+import multiprocessing
+(loader := multiprocessing.get_context("fork").Process(target=hang, daemon=True)).start()
+def save(number, _):
+    Path("saved").write_text(f"{signal.Signals(number).name} {loader.is_alive()}")
+    loader.kill()
+    sys.exit(0)
+for number in signal.SIGUSR1, signal.SIGTERM:
+    signal.signal(number, save)
+try:
+    pause()
+finally:
+    loader.kill()
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "way"), [(x, y) for x in ("SIGUSR1", "SIGTERM") for y in ("python", "shell")] + [("SIGUSR1", "host")]
+)
+def test_schedulers_signal_reaches_the_handler_and_the_attempt_does_not_count(project, name, way):
+    project.write(SAVES)
+    Path("job.sh").write_text(f"{sys.executable} job.py $1\necho after")
+    words = {"python": ["job.py"], "shell": ["sh", "job.sh"], "host": ["--hosts=a", "job.py"]}[way]
+    command = project.command("sweep", "--out=out", "--over=x=1", *words, "{x}")
+    project.await_paused(1)
+    command.send_signal(signal.Signals[name])
+    if name == "SIGUSR1":
+        project.await_paused(2)
+        project.release()
+    finish(command, 130 * (name == "SIGTERM"))
+    assert read_tree(project.out / "earlier/x-1.1/files") == {"saved": f"{name} True"}
+    assert project.read_trials("status") == ["missing" if name == "SIGTERM" else "done"]
+
+
+def test_trial_has_the_last_lines_of_a_filter_that_outlives_its_script(project):
+    project.write("""
+if (script := os.getpid()) and not os.fork():
+    wait_until(lambda: os.getppid() != script)
+    pause()
+print("loss", 1 if os.getpid() == script else 0.5)
+""")
+    command = project.start("1", "--metric=loss")
+    project.await_paused(1)
+    project.release()
+    finish(command)
+    assert project.read_trials("metrics") == [{"loss": 0.5}]
+
+
+@pytest.mark.parametrize(
+    ("child", "limit", "status", "text"),
+    [("hang()", "QUIET_S", 0, "leave processes behind"), ("while 1: print()", "SCRIPT_GRACE_S", 1, "still printed")],
+)
+def test_child_that_never_ends_is_killed_and_reported(project, child, limit, status, text):
+    program = f"from manyhands.scripts.sweeps import ending; ending.{limit} = 0.5; from manyhands import cli"
+    project.prefix = lambda words: [words[0], "-c", f"{program}; raise SystemExit(cli.main())", *words[3:]]
+    project.write(f"if not os.fork():\n    {child}")
+    assert text in project.run("1", status=status)
     project.await_no_orphans()
 
 

@@ -5,7 +5,7 @@ sweep        what every machine has to know to run a trial
 folder       the results on disk
 runner       runs the trials of one machine, as many at once as `capacity` allows; start reading here
 slots        a running trial's number, port and GPUs
-keeper       the process around one trial, which copies its output
+keeper       the process around one trial; `ending` waits for its script, and copies its output
 trial_files  plans the trials' workspaces (`manyhands.engine.autostart.workspace`)
 publication  moves what a finished trial has written outside the project to its real path
 inputs       what a trial has read, and whether that has changed since

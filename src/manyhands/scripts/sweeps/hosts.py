@@ -10,6 +10,7 @@ import itertools
 import logging
 import math
 import queue
+import signal
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -24,6 +25,8 @@ from manyhands.launch.hosts.events import RankExit, RankOutput
 from manyhands.launch.hosts.host_pool import HostPool
 from manyhands.launch.hosts.recovery import RETURN_TIMEOUT_S
 from manyhands.launch.hosts.supervisor import HostSupervisor
+from manyhands.launch.supervision.signals import handle_signals
+from manyhands.scripts.sweeps.ending import WARNINGS
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.progress import SweepProgress
 from manyhands.scripts.sweeps.remote_spool import RemoteSpool, SpoolState
@@ -75,15 +78,23 @@ class TrialDealer:
         self._shares: dict[str, _HostShare] = {}
         self._arrived: queue.SimpleQueue[TrialRecord] = queue.SimpleQueue()
         self._failures: Counter[str] = Counter()
+        self._warnings: list[str] = []  # signals that the trials have yet to get
 
     def run(self, should_stop: Callable[[], bool]) -> None:
         """Return when no trial is missing, or all are stopped. Raises `RunLeft` if the command only starts them."""
+        with handle_signals({x.name: lambda n, _: self._warnings.append(signal.Signals(n).name) for x in WARNINGS}):
+            self._run(should_stop)
+
+    def _run(self, should_stop: Callable[[], bool]) -> None:
         detached, deadline = self._supervisor.detached, math.inf
         while True:
             is_ending = should_stop() or not self._missing
             self._update_hosts(reconnects=not is_ending)
             self._collect()
             shares = list(self._shares.values())
+            while self._warnings and (name := self._warnings.pop()):
+                for share in shares:
+                    share.spool.host.request("signal_ranks", name=name)
             if is_ending and all(x.state and not (x.state.is_running or x.is_changing) for x in shares):
                 break
             deadline = math.inf if shares else min(deadline, time.monotonic() + RETURN_TIMEOUT_S)

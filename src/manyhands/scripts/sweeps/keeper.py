@@ -5,13 +5,9 @@ It is forked from the runner. When that dies, however it does, the keeper kills 
 
 import contextlib
 import dataclasses
-import errno
 import functools
 import logging
-import math
 import os
-import re
-import select
 import signal
 import socket
 import subprocess
@@ -29,11 +25,12 @@ from manyhands.engine.autostart import launcher
 from manyhands.engine.autostart.record import StartRecord
 from manyhands.engine.autostart.workspace import audit
 from manyhands.engine.autostart.workspace.plan import Workspace
-from manyhands.engine.autostart.workspace.written import CONTROL, DENIED_WRITE, collect_files, iter_written
+from manyhands.engine.autostart.workspace.written import CONTROL, collect_files, iter_written
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.supervision import processes
 from manyhands.launch.supervision.signals import SCRIPT_GRACE_S
-from manyhands.scripts.sweeps.folder import OUTPUT_FILE, SweepFolder, TrialRecord
+from manyhands.scripts.sweeps.ending import QUIET_S, ScriptWatch, TrialOutput
+from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.inputs import TrialLog
 from manyhands.scripts.sweeps.settings import PORT, SLOT
 from manyhands.scripts.sweeps.slots import TrialSlot
@@ -42,20 +39,9 @@ from manyhands.scripts.sweeps.trial_files import SNAPSHOT_FILE, TrialFiles, loca
 
 log = logging.getLogger(__name__)
 
-#: What the runner sends to interrupt the script, or to kill it.
-INTERRUPT, KILL = b"i", b"k"
 #: Has the trial's name, for scripts and their trackers.
 TRIAL_VARIABLE = "MANYHANDS_TRIAL"
-#: The pause between two checks of the free space on the disk.
-CHECK_EVERY_S = 0.5
 _REPORT_FILE, _REPORTS = "acceleration.json", "reports"
-#: File systems fail a little before they report no space, so one counts as full with less than this, or a hundredth.
-MIN_FREE_B = 2**23
-#: The most lines about rejected writes that are kept.
-MAX_DENIALS = 20
-#: A script that prints without a pause gets its lines copied in batches, since it shares its core with the keeper.
-BATCH_S = 0.005
-_BLOCK_B = 2**16
 
 
 class TrialKeeper:
@@ -102,14 +88,15 @@ class TrialKeeper:
             os._exit(0)
 
     def _keep(self, number: int, attempt: Path, slot: TrialSlot, runner: socket.socket) -> None:
-        signals, sweep = _catch_signals(), self._sweep
+        watch, sweep = ScriptWatch(runner), self._sweep
         workspace = Workspace(self._files.plan, attempt, trial=sweep.name(number))
         with contextlib.closing(workspace):
             workspace.build()
             output, began = TrialOutput(attempt), time.monotonic()
             script, is_python = self._start_script(number, workspace, slot, output.inlet)
+            os.close(output.inlet)
             try:
-                ending = _wait(script, runner, signals, output, began + (sweep.timeout_s or math.inf))
+                ending = watch.wait(script, output, sweep.timeout_s)
             finally:
                 processes.signal_workers([script.pid], "SIGKILL")
                 script.wait()
@@ -119,8 +106,8 @@ class TrialKeeper:
                     processes.kill_descendants()
         seconds = time.monotonic() - began
         output.finish()
-        is_killed = ending == "exited" and script.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)
-        if ending == "stopped" or is_killed or _is_signaled(signals):  # a scheduler may reach the script first
+        is_killed = ending != "late" and script.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)
+        if ending == "stopped" or is_killed or watch.is_stopped():  # a scheduler may reach the script first
             collect_files(attempt, workspace.stamps, workspace.plan.snapshot.links)
             return
         reason = f"ran for more than {sweep.timeout_s:g} s" if ending == "late" else ""
@@ -129,6 +116,13 @@ class TrialKeeper:
             self._files.explain_denial(output.denials) if output.denials and script.returncode and not reason else []
         )
         reason = reason or describe_exit_code(script.returncode) * bool(script.returncode)
+        if not reason and ending == "printing":
+            reason = f"has left a process that still printed {SCRIPT_GRACE_S:g} s after the script's end"
+        elif not reason and ending == "silent":
+            notes.append(
+                f"Trials leave processes behind, which are killed after {QUIET_S:g} s without output. Let the script "
+                "wait for them, or end them."
+            )
         record = TrialRecord(
             settings=sweep.grid[number],
             status="failed" if reason else "done",
@@ -206,88 +200,3 @@ def _keep_hook(word: str) -> str:
     if word.startswith("PYTHONPATH="):
         return f"PYTHONPATH={StartRecord().export({'PYTHONPATH': word.partition('=')[2]})['PYTHONPATH']}"
     return word
-
-
-def _catch_signals() -> int:
-    """Return a pipe that gets the numbers of signals. A scheduler sends SIGTERM to every process of a job."""
-    reading, writing = os.pipe()
-    os.set_blocking(writing, False)
-    signal.set_wakeup_fd(writing, warn_on_full_buffer=False)
-    for number in signal.SIGCHLD, signal.SIGTERM, signal.SIGINT:
-        signal.signal(number, lambda *_: None)
-    return reading
-
-
-def _is_signaled(signals: int) -> bool:
-    return bool(select.select([signals], [], [], 0)[0]) and set(os.read(signals, 4096)) != {signal.SIGCHLD}
-
-
-def _wait(
-    script: subprocess.Popen[bytes], runner: socket.socket, signals: int, output: TrialOutput, deadline: float
-) -> str:
-    """Return once the script has ``exited``, was ``stopped`` or is ``late``.
-
-    Raises OSError if the runner has died or the disk is full. Many scripts catch Ctrl-C and exit with 0, so their
-    status does not tell.
-    """
-    ending = "exited"
-    while True:
-        pause_s = min(max(deadline - time.monotonic(), 0), CHECK_EVERY_S)
-        ready = select.select([runner.fileno(), signals, output.outlet], [], [], pause_s)[0]
-        output.copy()
-        request = runner.recv(1) if runner.fileno() in ready else None
-        if request == b"":
-            raise ConnectionAbortedError
-        is_signaled = _is_signaled(signals)
-        is_late = time.monotonic() >= deadline
-        if ending == "exited" and (is_signaled or ((request or is_late) and script.poll() is None)):
-            ending = "late" if is_late else "stopped"
-            deadline = time.monotonic() + SCRIPT_GRACE_S
-            system.signal_group(script.pid, "SIGINT")
-        if request == KILL or time.monotonic() >= deadline or script.poll() is not None:
-            return ending
-
-
-# -- output ------------------------------------------------------------------------------------------------------------
-# Copies a trial's output to its log, and watches the disk. Scripts swallow failed writes, so the keeper does them.
-
-
-class TrialOutput:
-    """The script writes to the descriptor ``inlet``. Its methods raise OSError if the disk is full."""
-
-    def __init__(self, attempt: Path) -> None:
-        self._attempt = attempt
-        self._file = open(attempt / OUTPUT_FILE, "ab")  # noqa: SIM115
-        self.outlet, self.inlet = os.pipe()
-        os.set_blocking(self.outlet, False)
-        #: The lines that may report a write which the workspace has rejected.
-        self.denials: list[str] = []
-        self._line = b""
-
-    def copy(self) -> None:
-        """Copy some of what has arrived."""
-        if 0 < self._copy_block() < _BLOCK_B // 16:
-            time.sleep(BATCH_S)
-        space = os.statvfs(self._file.fileno())
-        free_B = space.f_frsize * (space.f_bavail if os.geteuid() else space.f_bfree)
-        if free_B < min(MIN_FREE_B, space.f_frsize * space.f_blocks // 100):
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._attempt.parent.parent))
-
-    def _copy_block(self) -> int:
-        block = b""
-        with contextlib.suppress(BlockingIOError):
-            block = os.read(self.outlet, _BLOCK_B)
-        self._file.write(block)
-        self._file.flush()
-        whole, _, self._line = (self._line[-_BLOCK_B:] + block).rpartition(b"\n")
-        if len(self.denials) < MAX_DENIALS and DENIED_WRITE.search(text := os.fsdecode(whole)):
-            self.denials += [x[-1000:] for x in re.split(r"[\r\n]", text) if DENIED_WRITE.search(x)][:MAX_DENIALS]
-        return len(block)
-
-    def finish(self) -> None:
-        """Copy the rest once the script has ended, and force it to the disk."""
-        while self._copy_block():
-            pass
-        self.copy()
-        (self._attempt / CONTROL / "probe").write_bytes(bytes(4096))  # a quota shows in no free space
-        os.fsync(self._file.fileno())

@@ -5,19 +5,23 @@ import logging
 import math
 import os
 import selectors
+import signal
 import socket
 import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from manyhands.engine.autostart.workspace.written import collect_files
 from manyhands.errors import ManyhandsError
 from manyhands.launch.supervision.processes import signal_processes
+from manyhands.launch.supervision.signals import handle_signals
 from manyhands.scripts.sweeps import capacity
+from manyhands.scripts.sweeps.ending import WARNINGS
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord, read_record
-from manyhands.scripts.sweeps.keeper import INTERRUPT, KILL, TrialKeeper
+from manyhands.scripts.sweeps.keeper import TrialKeeper
 from manyhands.scripts.sweeps.settings import format_settings
 from manyhands.scripts.sweeps.slots import TrialSlot, expects_gpu, list_gpus, reserve_slot
 from manyhands.scripts.sweeps.sweep import ScriptSweep
@@ -64,11 +68,13 @@ class _RunningTrial:
     began: float
     peak_B: int = 0
     is_stopped: bool = False
+    is_warned: bool = False
 
-    def stop(self, request: bytes) -> None:
-        self.is_stopped = True
+    def send(self, number: int) -> None:
+        self.is_warned |= number in WARNINGS
+        self.is_stopped |= number not in WARNINGS
         with contextlib.suppress(OSError):  # it has just ended
-            self.link.send(request)
+            self.link.send(bytes([number]))
 
 
 class TrialRunner:
@@ -91,9 +97,24 @@ class TrialRunner:
         self._problem = ""
         self._measure_at = self._explain_at = -math.inf
         self._explained = 0
+        self._stop_signal = signal.SIGINT
 
     def run(self, should_stop: Callable[[], bool]) -> None:
         """Run trials until the queue is empty, or interrupt them. Raises `ManyhandsError` if the machine cannot."""
+        stop = signal.getsignal(signal.SIGTERM)
+
+        def terminate(number: int, frame: Any) -> None:
+            self._stop_signal = signal.SIGTERM  # for which scripts have their handlers
+            stop(number, frame) if callable(stop) else None
+
+        with handle_signals({"SIGTERM": terminate} | {x.name: self._warn for x in WARNINGS}):
+            self._run(should_stop)
+
+    def _warn(self, number: int, _: object) -> None:
+        for trial in list(self._running.values()):
+            trial.send(number)
+
+    def _run(self, should_stop: Callable[[], bool]) -> None:
         try:
             while True:
                 if should_stop():
@@ -122,7 +143,7 @@ class TrialRunner:
         if left := [trial for trial in self._running.values() if not trial.is_stopped]:
             log.warning("interrupting the trials that run; another Ctrl-C kills them")
         for trial in left:
-            trial.stop(INTERRUPT)
+            trial.send(self._stop_signal)
 
     def _start_trials(self) -> None:
         if self._explained != self._capacity.limit and time.monotonic() >= self._explain_at:
@@ -167,11 +188,12 @@ class TrialRunner:
             self._queue.note_result(record)
 
     def _try_again(self, trial: _RunningTrial) -> None:
-        self._kills[trial.number] += not trial.is_stopped
+        self._kills[trial.number] += not (trial.is_stopped or trial.is_warned)
         if self._kills[trial.number] < MAX_KILLS:
             self._again.append(trial.number)
             if not trial.is_stopped:
-                log.warning("the trial %s was killed, and starts again", self._describe(trial.number))
+                cause = "may have ended early at a signal" if trial.is_warned else "was killed"
+                log.warning("the trial %s %s, and starts again", self._describe(trial.number), cause)
         else:
             collect_files(trial.attempt, {}, {})
             reason = f"was killed {MAX_KILLS} times, as happens when memory runs out"
@@ -190,7 +212,7 @@ class TrialRunner:
         self._measure_at = now + max(MEASURE_EVERY_S, (time.process_time() - began) / MEASURE_LOAD)
         if self._capacity.is_exhausted and len(trials) > 1 and not any(trial.is_stopped for trial in trials):
             log.warning("memory is running out, so the trial %s starts again later", self._describe(trials[-1].number))
-            trials[-1].stop(KILL)
+            trials[-1].send(signal.SIGKILL)
 
     def _describe(self, number: int) -> str:
         return format_settings(self._sweep.grid[number])
