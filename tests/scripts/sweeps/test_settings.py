@@ -104,3 +104,16 @@ def test_run_with_a_file_named_like_a_sweeps_stays_a_run(tmp_path, capsys, comma
     DetachedRun(tmp_path, "start").store_end(0, "")
     assert cli.main([command, str(tmp_path)]) == 0
     assert "the run has ended" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ('"",depth=4 +a.b=1', [[], ["depth=4", "+a.b=1"]]),
+        ("q=a b,q=c", [["q=a b"], ["q=c"]]),
+        ('"",a b', [[""], ["a b"]]),
+    ],
+)
+def test_empty_value_among_overrides_is_no_argument(values, expected):
+    grid = SettingsGrid([parse_values(f"extra={values}")])
+    assert [fill_words(["{extra}"], settings, grid.list_switches()) for settings in grid] == expected

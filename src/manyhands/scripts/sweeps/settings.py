@@ -25,6 +25,8 @@ _NAME = r"[^\W\d][\w.-]*"
 #: ``{{name}}`` stands for ``{name}``, and ``${name}`` is Hydra's. ``{*name}`` is a whole argument.
 _PLACEHOLDER = re.compile(rf"\{{(\{{\*?{_NAME}\}})\}}|(?<!\$)\{{(?:(?<=^\{{)\*(?={_NAME}\}}$))?({_NAME})\}}")
 _OPTION = re.compile(r"--?[A-Za-z]")
+#: An option, or an override as Hydra and OmegaConf take it.
+_OVERRIDE = re.compile(r"--?[A-Za-z]|[+~]{0,2}[A-Za-z_][\w./@]*=")
 _MAX_NAME_LENGTH = 80
 _EMPTY = '""'
 
@@ -63,9 +65,10 @@ class SettingsGrid:
         return list(dict.fromkeys(row[list(table.names).index(name)] for row in table.rows))
 
     def list_switches(self) -> list[str]:
-        """Return the settings whose values are options of the script, or empty."""
-        values = {name: list(filter(None, self.list_values(name))) for name in self.names}
-        return [name for name, own in values.items() if own and all(map(_OPTION.match, own))]
+        """Return the settings whose values are options of the script, or empty. If one is, ``key=value`` counts too."""
+        values = {name: self.list_values(name) for name in self.names}
+        patterns = {name: _OVERRIDE if "" in own else _OPTION for name, own in values.items()}
+        return [name for name, own in values.items() if any(own) and all(map(patterns[name].match, filter(None, own)))]
 
     def check(self, words: Sequence[str]) -> None:
         """Raise `BadInput` unless the grid fits a command line."""
