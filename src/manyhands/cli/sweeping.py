@@ -13,7 +13,7 @@ from manyhands._internal.host.folder_lock import FolderLock, check_free
 from manyhands._internal.reports.document import Document
 from manyhands._internal.reports.formatting import format_count
 from manyhands.cli.hosts.attach import leave_on_signals, take_over
-from manyhands.cli.hosts.job import build_sweep_job
+from manyhands.cli.hosts.job import build_sweep_job, read_variables
 from manyhands.cli.hosts.launch import warn_of_unsent
 from manyhands.cli.output import EXIT_INTERRUPTED, CommandResult, print_error, print_note
 from manyhands.engine.autostart.launcher import find_program
@@ -27,7 +27,7 @@ from manyhands.launch.supervision.signals import catch_stop
 from manyhands.scripts.sweeps.capacity import choose_threads
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweeps.hosts import TrialDealer
-from manyhands.scripts.sweeps.inputs import CodeVersion
+from manyhands.scripts.sweeps.inputs import CodeVersion, hash_environment
 from manyhands.scripts.sweeps.progress import SweepProgress
 from manyhands.scripts.sweeps.publication import TrialOutputs, iter_published, publish_trials
 from manyhands.scripts.sweeps.remote_spool import ARRIVING
@@ -40,6 +40,8 @@ from manyhands.scripts.sweeps.sweep import ScriptSweep
 
 def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any]) -> CommandResult:
     """Run the trials that are not done."""
+    variables = os.environ | (read_variables(options) if "hosts" in options else {})
+    sweep = dataclasses.replace(sweep, environment=hash_environment(variables, sweep.id))
     is_kept = _make_filter(sweep, options)
     if "dry_run" in options:
         return _list_commands(sweep, [x for x in sweep.grid if not is_kept(folder.get_record(x))])
@@ -63,7 +65,7 @@ def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any
         threads = sweep.threads or choose_threads(cores, _count_parallel(sweep, specs))
         sweep = dataclasses.replace(sweep, threads=threads, is_on_slurm="slurm" in options and has_work)
         if is_submitted:  # its tasks have yet to read this
-            sweep = dataclasses.replace(sweep, masked=folder.read().masked)
+            sweep = dataclasses.replace(sweep, masked=folder.read().masked, environment=folder.read().environment)
         folder.store(sweep)
         if not is_submitted:
             _prepare(sweep, folder, is_kept)
@@ -210,7 +212,7 @@ def _prepare(sweep: ScriptSweep, folder: SweepFolder, is_kept: Callable[[TrialRe
             folder.set_aside(trial)
     print_note(f"{format_count(sweep.grid.size, 'trial')} in {folder.shown}" + f", {done:,} done before" * bool(done))
     if outdated:
-        print_note(f"the code or its configuration has changed since {outdated:,} of them ran. --again runs those anew")
+        print_note(f"the code or an input has changed since {outdated:,} of them ran. --again runs those anew")
 
 
 def _deal(supervisor: HostSupervisor, dealer: TrialDealer, should_stop: Callable[[], bool]) -> None:

@@ -3,6 +3,7 @@
 import functools
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -43,6 +44,57 @@ X == "shell" and os.system(". conf/b" + ".sh")
         run("--again")
     assert confined.read_trials("metrics") == [{"n": 22}] * 3
     assert confined.list_started() == sorted([*files] * 2)
+
+
+@pytest.mark.parametrize(
+    "options", [(), ("--hosts=a", "--send=data", "--send=scale.sh", "--env=SCALE")], ids=["here", "host"]
+)
+def test_change_of_large_data_or_of_a_variable_outdates_the_trials_that_have_read_it(confined, monkeypatch, options):
+    files = {"open": "data/a.csv", "program": "data/b.bin", "many": "data/samples/249.txt"}
+    write_files({"data/a.csv": "1" * 2**21, "data/b.bin": "1" * 2**21, "data/unread": "1" * 2**21})
+    write_files({f"data/samples/{n}.txt": "1" for n in range(1250)} | {"scale.sh": "echo $SCALE"})
+    monkeypatch.setenv("SCALE", "1")
+    confined.write("""
+X == "open" and open("data/a.csv").read(1)
+X == "program" and os.system("head -c 1 data/b.bin")
+X == "many" and [open(f"data/samples/{n}.txt").close() for n in range(250)]
+X == "variable" and os.system("sh scale" + ".sh")
+""")
+    run = functools.partial(confined.run, ",".join([*files, "variable"]), *options)
+    run()
+    write_files({"data/unread": "2" * 2**22})
+    monkeypatch.setenv("UNREAD", "1")
+    assert "changed" not in run()
+    for count, path in enumerate(files.values(), 1):
+        Path(path).write_text(Path(path).read_text() + "2")
+        assert path.replace("249", "*") in run()
+        assert confined.read_trials("is_outdated") == [number < count for number in range(4)]
+    monkeypatch.setenv("SCALE", "2")
+    assert "$SCALE" in run("--rerun=x=open,program,many")
+    run("--again")
+    assert confined.read_trials("is_outdated") == [False] * 4
+    assert confined.list_started() == sorted([*files, "variable"] * 2)
+
+
+def test_variable_counts_once_it_is_set_and_no_value_is_stored(project, monkeypatch):
+    project.write("print('lr', os.environ.get('LR_SCALE', 1), os.getenv('HF_TOKEN'), os.getenv(f'APP_{X}'))")
+    monkeypatch.setenv("HF_TOKEN", "first")
+    project.run("1")
+    monkeypatch.setenv("HF_TOKEN", "second")
+    assert "changed" not in project.run("1")
+    for name, shown in ("LR_SCALE", "$LR_SCALE"), ("APP_1", "$APP_"):
+        monkeypatch.setenv(name, "0.123456")
+        assert shown in project.run("1")
+        assert "changed" not in project.run("1", "--again")
+    assert not re.search("HF_TOKEN|0.123456", (project.out / "sweep.json").read_text())
+
+
+def test_shared_data_is_an_input_but_not_what_trials_write_there(project):
+    write_files({"data/table": "1" * 2**21, "data/count": ""})
+    project.write("open('data/table').read(1)\nPath('data/count').write_text(Path('data/count').read_text() + X)")
+    assert "changed" not in project.run("1,2", "--shared=data", "--at-once=1")
+    os.truncate("data/table", 2**22)
+    assert "(data/table)" in project.run("1,2", "--shared=data")
 
 
 def test_configuration_outside_the_project_is_frozen_or_noticed(confined):

@@ -199,3 +199,13 @@ def test_trial_writes_into_a_folder_of_the_users_second_group():
         subprocess.run([python, "-m", "manyhands", "sweep", "--out=out", "--over=repeat=1", "job.py"], **options)
         assert read_tree(f"{top}/project/out/trials/repeat-1/files") == {"results/2026/new": "1"}
         assert '"done"' in Path(top, "project/out/trials/repeat-1/result.json").read_text()
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("count", "first"), [(4, 8), *(pytest.param(25, x, marks=pytest.mark.slow) for x in range(0, 300, 25))]
+)
+def test_seeded_histories_lose_no_file_and_publish_what_counts(fake, count, first):
+    words = confine("overlay", [sys.executable, "-m", "tests.scripts.sweeps.histories", count, first])
+    done = subprocess.run(words, capture_output=True, text=True, timeout=HANG_GUARD_S)
+    assert done.stdout == f"{count} of {count} histories are right\n", done.stdout + done.stderr

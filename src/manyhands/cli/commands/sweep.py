@@ -40,7 +40,7 @@ def add_options(parser: Parser) -> None:
     add_number(group, "--timeout", "SECONDS", "a trial fails after this time")
     shared = "a file or folder that all trials write in place, such as a cache; may be repeated"
     add_option(group, "--shared", "PATH", shared, Path, action="append")
-    add_switch(group, "--again", "also run the trials that are done, if the code has changed since")
+    add_switch(group, "--again", "also run the trials that are done, if their code or inputs have changed since")
     rerun = "run these trials again: NAME=VALUES, a trial's name, or all; may be repeated"
     add_option(group, "--rerun", "TRIALS", rerun, action="append")
     add_switch(group, "--dry-run", "print the commands of the trials that would run, and do nothing else")

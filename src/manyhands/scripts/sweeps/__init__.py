@@ -8,7 +8,8 @@ slots        a running trial's number, port and GPUs
 keeper       the process around one trial; `ending` waits for its script, and copies its output
 trial_files  plans the trials' workspaces (`manyhands.engine.autostart.workspace`)
 publication  moves what a finished trial has written outside the project to its real path
-inputs       what a trial has read, and whether that has changed since
+trial_log    what a trial has read and written, with `opens` for compiled code
+inputs       whether what a trial has read has changed since
 hosts        deals trials to the runners of ``--hosts``, through the `spool` of each and its `remote_spool`
 slurm        leaves that to a job array
 metrics      the numbers that the user names, from the `readings` in a trial's output and files

@@ -48,7 +48,7 @@ class TrialRecord:
     #: Of the code that it has run.
     checksum: str = ""
     notes: Sequence[str] = ()
-    #: The checksum of each file of code or configuration that it has read, and whether that was a host's copy.
+    #: The fingerprint of each file and variable that it has read, and whether the files were a host's copies.
     inputs: Mapping[str, str] = dataclasses.field(default_factory=dict)
     is_remote: bool = False
     #: Its ``CUDA_VISIBLE_DEVICES``, and whether PyTorch has used those; None if that is unknown.

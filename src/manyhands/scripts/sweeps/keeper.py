@@ -31,11 +31,12 @@ from manyhands.launch.supervision import processes
 from manyhands.launch.supervision.signals import SCRIPT_GRACE_S
 from manyhands.scripts.sweeps.ending import QUIET_S, ScriptWatch, TrialOutput
 from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
-from manyhands.scripts.sweeps.inputs import TrialLog
+from manyhands.scripts.sweeps.opens import OpenWatch, choose_watched
 from manyhands.scripts.sweeps.settings import PORT, SLOT
 from manyhands.scripts.sweeps.slots import TrialSlot
 from manyhands.scripts.sweeps.sweep import ScriptSweep, hash_code, read_code
 from manyhands.scripts.sweeps.trial_files import SNAPSHOT_FILE, TrialFiles, localize_word, take_snapshot
+from manyhands.scripts.sweeps.trial_log import TrialLog
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +56,7 @@ class TrialKeeper:
         code = frozen | read_code(x for x in sweep.code if x not in frozen)
         self._sweep = dataclasses.replace(sweep, checksum=hash_code(code))
         self._files = TrialFiles(sweep, folder, snapshot)
+        self._watched = choose_watched(self._files.plan, sweep.shared)
         for warning in self._files.list_warnings():
             log.warning("%s", warning)
 
@@ -93,7 +95,8 @@ class TrialKeeper:
         with contextlib.closing(workspace):
             workspace.build()
             output, began = TrialOutput(attempt), time.monotonic()
-            script, is_python = self._start_script(number, workspace, slot, output.inlet)
+            opens = OpenWatch([workspace.prefix * (x in workspace.stamps) + x for x in self._watched])
+            script, is_python = self._start_script(number, workspace, slot, output.inlet, opens)
             os.close(output.inlet)
             try:
                 ending = watch.wait(script, output, sweep.timeout_s)
@@ -137,13 +140,14 @@ class TrialKeeper:
             is_remote=sweep.is_remote,
             gpus=slot.gpus,
         )
-        self._collect(workspace, record, is_python=is_python).store(attempt)
+        opened = [path.removeprefix(workspace.prefix) for path in opens.list_opened()]
+        self._collect(workspace, record, opened, is_python=is_python).store(attempt)
 
-    def _collect(self, workspace: Workspace, record: TrialRecord, *, is_python: bool) -> TrialRecord:
+    def _collect(self, workspace: Workspace, record: TrialRecord, opened: list[str], *, is_python: bool) -> TrialRecord:
         """Keep what a trial has written, and return its record with what it has read."""
         written = set(iter_written(workspace.root, workspace.stamps))
         trial_log = TrialLog(workspace, written)
-        inputs = trial_log.hash_inputs(is_python=is_python, is_remote=record.is_remote)
+        inputs = trial_log.hash_inputs(self._sweep, opened, is_python=is_python)
         trial_log.keep_originals()
         notes = [*record.notes, *self._files.explain_copies(workspace, written)]
         self._files.keep_bytecode(workspace, written)
@@ -162,7 +166,7 @@ class TrialKeeper:
         return dataclasses.replace(record, notes=notes, inputs=inputs, has_used_gpu="True" in uses if uses else None)
 
     def _start_script(
-        self, number: int, workspace: Workspace, slot: TrialSlot, output: int
+        self, number: int, workspace: Workspace, slot: TrialSlot, output: int, opens: OpenWatch
     ) -> tuple[subprocess.Popen[bytes], bool]:
         """Return the script's process, and whether that is a Python."""
         sweep = self._sweep
@@ -189,6 +193,7 @@ class TrialKeeper:
             except OSError as e:
                 os.write(2, os.fsencode(f"manyhands: the trial's workspace cannot be entered ({e}).\n"))
                 os._exit(1)
+            opens.begin()
             processes.set_killed_with_parent(True)
 
         options: dict[str, Any] = {"stdout": output, "stderr": output, "process_group": 0, "preexec_fn": confine}

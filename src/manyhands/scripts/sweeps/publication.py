@@ -54,18 +54,17 @@ def hash_content(path: str) -> str:
 def describe_output(source: str, path: str, *, appended_at: int | None, is_replaced: bool) -> OutsideFile:
     """Return what a trial's version of a path is. Python has ``appended_at`` an offset, and may have begun it anew."""
     size_B = (read_stamp(path) or (0,))[0]
-    if size_B and appended_at is not None and not is_replaced:
-        return OutsideFile(start=appended_at)
-    may_have_rows = size_B or appended_at is not None or path.endswith((".csv", ".tsv", ".jsonl"))
+    has_columns = path.endswith((".csv", ".tsv"))
+    may_have_rows = size_B or appended_at is not None or has_columns or path.endswith(".jsonl")
     if may_have_rows and not os.path.islink(source) and size_B < os.path.getsize(source) < MAX_COMPARED_B:
         own = Path(source).read_bytes()
-        start = size_B or appended_at or (header.end() if (header := _HEADER.match(own)) else 0)
-        if size_B:
-            is_table = own[:start] == Path(path).read_bytes()
-        else:  # a script may write the header and its one row together, since it finds no table
-            is_table = appended_at is not None or own.count(b"\n", start) == 1
-        if is_table and own[start - 1 : start] in (b"", b"\n"):
+        start = size_B or appended_at or (header.end() if has_columns and (header := _HEADER.match(own)) else 0)
+        # A script that finds no table may write the header and its one row together.
+        is_begun = not size_B and (appended_at is not None or own.count(b"\n", start) == 1)
+        if (is_begun or (size_B and own[:start] == Path(path).read_bytes())) and own[start - 1 : start] in (b"", b"\n"):
             return OutsideFile(start=start)
+    if size_B and appended_at is not None and not is_replaced:  # the user may have edited it meanwhile
+        return OutsideFile(start=appended_at)
     return OutsideFile(checksum=hash_content(source))
 
 

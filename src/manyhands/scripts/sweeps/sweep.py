@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands._internal import local_imports
-from manyhands.engine.autostart.workspace.paths import CODE_SUFFIXES
+from manyhands.engine.autostart.workspace.snapshot import CODE_SUFFIXES
 from manyhands.launch.hosts.job import iter_path_candidates
 from manyhands.scripts.sweeps.settings import Settings, SettingsGrid, SettingsTable, fill_words, name_trial
 
@@ -54,6 +54,8 @@ class ScriptSweep:
     is_unprotected: bool = False
     #: The variables that carry options of the command, since a job may begin with an empty environment.
     variables: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    #: The checksums of the command's variables.
+    environment: Mapping[str, str] = dataclasses.field(default_factory=dict)
     #: The files that earlier commands have published, which no trial may resume from.
     masked: Sequence[str] = ()
     #: The folder in which the sweep was started, and how the shell spelled it.

@@ -9,21 +9,15 @@ from pathlib import Path
 from manyhands.engine.autostart.workspace import landlock, overlay, places
 from manyhands.engine.autostart.workspace.copies import CopiedView
 from manyhands.engine.autostart.workspace.overlay import OverlayMounts
-from manyhands.engine.autostart.workspace.paths import COMMON, OWN, find_existing, find_kind, is_within, is_within_any
+from manyhands.engine.autostart.workspace.paths import find_existing, is_own, is_within, is_within_any
 from manyhands.engine.autostart.workspace.plan import Workspace, WorkspacePlan
-from manyhands.engine.autostart.workspace.snapshot import (
-    MAX_CODE_FILES,
-    MAX_ROOTS,
-    SYSTEM_FOLDERS,
-    ProjectSnapshot,
-    get_home,
-)
+from manyhands.engine.autostart.workspace.snapshot import SYSTEM_FOLDERS, ProjectSnapshot, get_home
 from manyhands.engine.autostart.workspace.written import is_result, iter_files, place_new_file
 from manyhands.launch.hosts.files.names import format_names
 from manyhands.launch.hosts.job import iter_path_candidates, replace_paths
 from manyhands.scripts.sweeps.folder import SweepFolder
 from manyhands.scripts.sweeps.publication import TrialOutputs, describe_output
-from manyhands.scripts.sweeps.settings import fill_words, list_placeholders
+from manyhands.scripts.sweeps.settings import fill_words
 from manyhands.scripts.sweeps.sweep import ScriptSweep
 
 #: In the sweep's folder: the snapshot for the tasks of Slurm.
@@ -31,6 +25,7 @@ SNAPSHOT_FILE = "slurm/snapshot.tar"
 #: A trial's needless copy of a file is named from this size on.
 MIN_NAMED_COPY_B = 2**24
 _CURE = "Move it away, give each trial a path of its own with {trial}, or let all write it with --shared"
+_CURE_FOR_NEW = "Use a relative one, pass it as an argument, or name its folder with --shared"
 
 
 def localize_word(word: str, sweep: ScriptSweep) -> str:
@@ -56,38 +51,27 @@ class TrialFiles:
     """The workspaces of a sweep's trials on this machine."""
 
     def __init__(self, sweep: ScriptSweep, folder: SweepFolder, snapshot: ProjectSnapshot) -> None:
-        self._sweep = sweep
-        self._snapshot = snapshot
-        for path in self._list_templates():
-            folder_name = os.path.dirname(path.partition("{")[0])
+        words = _list_words(sweep)
+        for path in (x for word in words for x in iter_path_candidates(word) if os.path.isabs(x) and "{" in x):
             with contextlib.suppress(OSError):  # no view can add a folder to the root
-                os.makedirs(folder_name) if find_existing(folder_name) == os.sep else None
-        spelled = places.list_spelled_paths(snapshot, [word.partition("{")[0] for word in _list_words(sweep)])
+                if find_existing(top := os.path.dirname(path.partition("{")[0])) == os.sep:
+                    os.makedirs(top)
+        spelled = places.list_spelled_paths(snapshot, [word.partition("{")[0] for word in words])
         kinds = places.choose_trial_places(snapshot, spelled)
         shared = list(map(os.path.realpath, sweep.shared))
         kinds = {path: x for path, x in kinds.items() if not is_within_any(path, shared)}
+        kinds |= dict.fromkeys(shared, False)
+        seeds = [get_home(), *spelled]
         self._temporary = places.list_temporary_folders()
-        self._outputs = tuple(x for x in (get_home(), *spelled) if x not in self._temporary)
-        self.plan = WorkspacePlan(
-            snapshot,
-            kinds | dict.fromkeys(shared, COMMON),
-            [get_home(), *spelled],
-            hidden=str(folder.path),
-            masked=[x for x in sweep.masked if not sweep.is_remote and not is_within_any(x, shared)],
-            is_enforced=not sweep.is_unprotected,
-        )
-
-    def _list_templates(self) -> list[str]:
-        paths = (x for word in self._sweep.words for x in iter_path_candidates(localize_word(word, self._sweep)))
-        return [path for path in paths if os.path.isabs(path) and list_placeholders([path])]
+        self._outputs = tuple(x for x in seeds if x not in self._temporary)
+        masked = [x for x in sweep.masked if not sweep.is_remote and is_own(kinds, x) and x not in snapshot.files]
+        is_enforced = not sweep.is_unprotected
+        self.plan = WorkspacePlan(snapshot, kinds, seeds, str(folder.path), masked=masked, is_enforced=is_enforced)
 
     def list_warnings(self) -> Iterator[str]:
         """Yield what the user has to know before the first trial."""
         plan = self.plan
-        if len(self._snapshot.roots) >= MAX_ROOTS:
-            yield f"the project links to over {MAX_ROOTS} places; further ones in caches are not protected"
-        if self._snapshot.lacks_code:
-            yield f"the project has more than {MAX_CODE_FILES:,} files of code, so edits of some reach running trials"
+        yield from self.plan.snapshot.warnings
         if not isinstance(plan.view, CopiedView):
             return
         linked = format_names(map(os.path.relpath, plan.view.linked))
@@ -100,7 +84,7 @@ class TrialFiles:
             cause = "a shared database lies among them" if plan.databases else "this system has no Landlock"
             yield (
                 f"nothing protects your files from a trial's compiled code and other programs, since "
-                f"{plan.obstacle if self._sweep.is_unprotected else cause}. They can change what they reach by an "
+                f"{cause if plan.is_enforced else plan.obstacle}. They can change what they reach by an "
                 f"absolute path{f' or behind the links to {linked}' * bool(linked)}. Press Ctrl-C if you have no backup"
             )
         elif landlock.get_version() < landlock.COMPLETE_VERSION:
@@ -114,16 +98,13 @@ class TrialFiles:
         for line in lines:
             for name in re.findall(r"""(?<=['"‘])[^'"‘’]+(?=['"’])|[^\s'"‘’:]+""", line):
                 real = os.path.realpath(os.path.join(workspace.current, name))
-                is_ours = find_kind(self.plan.places, real) == OWN and not is_within_any(real, private)
+                is_ours = is_own(self.plan.places, real) and not is_within_any(real, private)
                 is_users = os.access(find_existing(real), os.W_OK) and not is_within_any(real, system)
-                if is_ours and is_users and (has_failed or is_within_any(real, self._snapshot.roots)):
-                    shown = os.path.relpath(real) if is_within(real, self._snapshot.current) else real
-                    if not os.path.lexists(real):
-                        return (
-                            f"may not create {shown} by this path. Use a relative one, pass it as an argument, or "
-                            "name its folder with --shared"
-                        )
-                    return f"may not write {shown}, which belongs to you. {_CURE}"
+                if is_ours and is_users and (has_failed or is_within_any(real, self.plan.snapshot.roots)):
+                    shown = os.path.relpath(real) if is_within(real, self.plan.snapshot.current) else real
+                    if os.path.lexists(real):
+                        return f"may not write {shown}, which belongs to you. {_CURE}"
+                    return f"may not create {shown} by this path. {_CURE_FOR_NEW}"
         return ""
 
     def explain_denial(self, lines: Sequence[str]) -> list[str]:
@@ -146,7 +127,7 @@ class TrialFiles:
     def keep_bytecode(self, workspace: Workspace, written: Iterable[str]) -> None:
         """Move the compiled modules of libraries to their real paths, or each trial would compile them."""
         for path in (x for x in written if x.endswith(".pyc") and not is_result(x)):
-            if "/lib/python" in path or not is_within_any(path, self._snapshot.roots):
+            if "/lib/python" in path or not is_within_any(path, self.plan.snapshot.roots):
                 with contextlib.suppress(OSError):
                     place_new_file(workspace.root + path, path)
 
@@ -155,7 +136,7 @@ class TrialFiles:
         outputs = TrialOutputs(attempt)
         for path in iter_files(outputs.locate("")):
             is_named = path.startswith(self._outputs) or not is_within_any(path, self._temporary)
-            if is_named and not is_within_any(path, self._snapshot.roots):
+            if is_named and not is_within_any(path, self.plan.snapshot.roots):
                 with contextlib.suppress(OSError):
                     outputs.files[path] = describe_output(
                         outputs.locate(path), path, appended_at=appended.get(path), is_replaced=path in replaced

@@ -13,7 +13,7 @@ snapshot     the project's code and small files, as they were at the start
 places       which paths are the script's own, and which it writes in place; `paths` looks that up
 overlay      the mounts of the first level
 copies       the view of the other two, in which `landlock` and `seccomp` restrict the script
-audit        runs in the script's Pythons: logs what they read, and copies a linked file before they write it
+audit        runs in the script's Pythons: logs what they open, and copies a linked file before they write it
 written      reduces a view to what the script has written
 libc         the system calls that Python lacks
 discarding   starts the Python of a dry run in a workspace

@@ -17,7 +17,7 @@ from typing import Any
 
 from manyhands.engine.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.engine.autostart.workspace import paths
-from manyhands.engine.autostart.workspace.paths import LINK_MARK, OWN, choose_target, find_kind, is_source, is_within
+from manyhands.engine.autostart.workspace.paths import LINK_MARK, choose_target, is_own, is_source, is_within
 
 #: The kinds of entries in the log. Each has a text and a number.
 STARTED, USED_GPU, READ, REPLACED, APPENDED = "started", "gpu", "read", "replaced", "appended"
@@ -39,7 +39,7 @@ class FileAudit:
     """``root`` is that of a copied view, and empty in an overlay. A dry run has no ``trial``."""
 
     def __init__(
-        self, *, trial: str, root: str, project: str, hidden: str, places: Mapping[str, str], log: str
+        self, *, trial: str, root: str, project: str, hidden: str, places: Mapping[str, bool], log: str
     ) -> None:
         self._trial = trial
         self._root = root
@@ -48,6 +48,7 @@ class FileAudit:
         self._places = places
         self._log_file = log
         self._logged: dict[tuple[str, str], set[str]] = {}  # by the kind and the suffix
+        self._firsts: dict[str, str] = {}  # beyond those, one file of each folder and suffix
         self._busy: set[int] = set()  # the threads that are inside a handler
 
     def install(self) -> None:
@@ -66,7 +67,7 @@ class FileAudit:
                 "os.link": self._move,
                 "os.symlink": lambda _, path, fd: self._locate(path, fd, follows=False),
                 "os.mkdir": self._make_folder,
-                "os.chdir": lambda path: self._detach(self._locate(path)),
+                "os.chdir": self.make_own,
                 "os.scandir": self._scan,
                 **dict.fromkeys(("os.rmdir", "shutil.rmtree"), self._before_change),
                 **dict.fromkeys(("os.chmod", "os.chown", "os.utime"), self._before_metadata),
@@ -124,18 +125,17 @@ class FileAudit:
 
     def _note(self, kind: str, path: str) -> None:
         """Log a trial's file once, with its time if it is read, and otherwise with its size."""
-        stem, suffix = os.path.splitext(path)
+        suffix = os.path.splitext(path)[1]
         logged = self._logged.setdefault((kind, suffix[:12].rstrip("0123456789")), set())
         if len(logged) >= MAX_LOGGED and suffix != ".py" and path not in logged:
-            path = os.path.join(os.path.dirname(stem), f"*{suffix}")
+            pattern = os.path.join(os.path.dirname(path), f"*{suffix}")
+            path = pattern if self._firsts.setdefault(pattern, path) != path else path
         if self._trial and path not in logged:
-            logged.add(path)
             status = os.stat(path) if os.path.exists(path) else None
-            number = (status.st_mtime_ns if kind == READ else status.st_size) if status else 0
-            if status or kind != READ or "*" in path:
+            if status or kind != READ or "*" in path:  # a missing file may be made later
+                logged.add(path)
+                number = (status.st_mtime_ns if kind == READ else status.st_size) if status else 0
                 self._log(kind, os.path.realpath(path).removeprefix(self._root), number)
-            else:
-                logged.remove(path)  # it may be made later
 
     def _note_read(self, path: str) -> None:
         if not (path.startswith(_LIBRARIES) or "-packages" in path or "__pycache__" in path):
@@ -167,11 +167,8 @@ class FileAudit:
         def realpath(filename: Any, **options: Any) -> Any:
             resolved, own = resolve(filename, **options), os.path.abspath(filename)
             way = os.fsdecode(own), *paths.iter_parents(os.fsdecode(own))
-            return (
-                own
-                if not is_within(os.fsdecode(resolved), self._root) and any(map(self._find_original, way))
-                else resolved
-            )
+            has_left = not is_within(os.fsdecode(resolved), self._root)
+            return own if has_left and any(map(self._find_original, way)) else resolved
 
         return realpath
 
@@ -192,6 +189,11 @@ class FileAudit:
                 target = os.path.join(os.path.dirname(place), os.readlink(place))
                 if is_within(place, "/proc") or not (place := self._locate(target, depth=depth + 1)):
                     return ""  # a standard stream, or a circle
+        return place
+
+    def make_own(self, path: Any, dir_fd: int | None = None, *, keeps_content: bool = True) -> str:
+        """Replace the links on a path and that at its end, and return where it ends."""
+        self._detach(place := self._locate(path, dir_fd), keeps_content=keeps_content)
         return place
 
     def _detach(self, path: str, *, keeps_content: bool = True) -> None:
@@ -223,7 +225,7 @@ class FileAudit:
 
     def _check(self, path: str) -> None:
         """Raise PermissionError if a change would get past a copied view to a file of the user's."""
-        if self._root and path and not is_within(path, self._root) and find_kind(self._places, path) == OWN:
+        if self._root and path and not is_within(path, self._root) and is_own(self._places, path):
             owner = "a trial" if self._trial else "a dry run"
             raise PermissionError(errno.EACCES, f"Permission denied, since {owner} has no copy of this path", path)
 
@@ -240,8 +242,7 @@ class FileAudit:
             self._note_read(os.fsdecode(path))
 
     def _before_change(self, path: Any, dir_fd: int | None = None) -> None:
-        self._detach(place := self._locate(path, dir_fd))
-        self._check(place)
+        self._check(self.make_own(path, dir_fd))
 
     def _before_metadata(self, path: Any, *others: Any) -> None:
         self._before_change(path, others[-1])
@@ -249,13 +250,11 @@ class FileAudit:
             os.lstat(place)  # under `seccomp`, the call would not notice a missing file
 
     def _make_folder(self, path: Any, _: int, dir_fd: int) -> None:
-        self._detach(place := self._locate(path, dir_fd))
-        if not os.path.lexists(place):
+        if not os.path.lexists(place := self.make_own(path, dir_fd)):
             self._check(place)
 
     def _before_overwrite(self, path: Any) -> None:
-        self._detach(place := self._locate(path), keeps_content=False)
-        self._note_replaced(place)
+        self._note_replaced(self.make_own(path, keeps_content=False))
 
     def _note_replaced(self, place: str) -> None:
         if not os.path.isdir(place):  # tempfile announces its folder
@@ -278,7 +277,7 @@ class FileAudit:
             parts = urllib.parse.urlsplit(name)
             name, query = urllib.parse.unquote(parts.path), parts.query
         for suffix in () if "mode=ro" in query else ("", "-wal", "-shm", "-journal"):
-            self._detach(self._locate(name + suffix))
+            self.make_own(name + suffix)
 
     def _scan(self, path: Any) -> None:
         """Let a folder be listed without links to others, into which `os.walk` and ``rglob`` would not descend."""
@@ -288,13 +287,6 @@ class FileAudit:
             if original and os.path.isdir(original) and not os.path.islink(original):
                 with contextlib.suppress(PermissionError):
                     self._detach(entry)
-
-
-def name_claim(claims: str, path: str) -> str:
-    """Return the link in the folder ``claims`` whose text is the trial that has written a path, and that path."""
-    import hashlib
-
-    return os.path.join(claims, hashlib.sha256(os.fsencode(path)).hexdigest()[:32])
 
 
 def _allow_other_mounts(rename: Callable[..., None]) -> Callable[..., None]:

@@ -10,18 +10,10 @@ import os
 import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from manyhands.engine.autostart.workspace import paths
 from manyhands.engine.autostart.workspace.libc import copy_file, try_clone
-from manyhands.engine.autostart.workspace.paths import (
-    COMMON,
-    OWN,
-    choose_target,
-    find_existing,
-    find_kind,
-    is_within,
-    is_within_any,
-    iter_parents,
-)
-from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot, is_tool_folder, iter_entries, iter_tree
+from manyhands.engine.autostart.workspace.paths import is_own, is_within, is_within_any, iter_entries, iter_parents
+from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot, is_tool_folder, iter_tree
 
 #: What each view copies besides the snapshot. Clones take no space, so only their number counts.
 MAX_ENTRIES, MAX_COPIED_B = 3000, 2**27
@@ -35,9 +27,8 @@ class CopiedView:
     def __init__(
         self,
         snapshot: ProjectSnapshot,
-        places: Mapping[str, str],
+        places: Mapping[str, bool],
         seeds: Iterable[str],
-        *,
         hidden: str,
         masked: Collection[str],
     ) -> None:
@@ -51,17 +42,14 @@ class CopiedView:
         self._room_B = MAX_COPIED_B
         self._can_clone: bool | None = None
         roots, seeds = snapshot.roots, set(seeds)
-        common = {path for path, kind in places.items() if kind == COMMON and is_within_any(path, roots)}
-        self._folders = {x for path in (*roots, *snapshot.files, *common) for x in iter_parents(path)}
+        common = {path for path in places if not places[path] and is_within_any(path, roots)}
+        self._folders = {x for path in (*roots, *snapshot.files, *common, *masked) for x in iter_parents(path)}
         self._folders.add(snapshot.current)
         distant = set(itertools.islice(iter_parents(snapshot.current), NEAR_LEVELS, None))
         # Only Python replaces a link to a folder, so other programs need real ones to make files near a seed.
-        for path in {find_existing(x) for x in seeds if find_kind(places, x) == OWN and not is_within_any(x, roots)}:
+        for path in {paths.find_existing(x) for x in seeds if is_own(places, x) and not is_within_any(x, roots)}:
             distant.update(above := set(iter_parents(path)) - self._folders)
-            is_small = os.path.isdir(path) and not any(itertools.islice(iter_entries(path), MAX_DISTANT_ENTRIES, None))
-            self._folders |= above | ({path} if is_small else set())
-        self._folders.update(x for path in masked for x in iter_parents(path))
-        distant.difference_update(map(os.path.dirname, masked))
+            self._folders.update(above, [path] * is_small_folder(path))
         self._skipped = {hidden, *masked, *snapshot.files, *common, *self._folders}
         self._other_links += common - self._folders
         needed = {x for path in seeds for x in (path, *iter_parents(path))}
@@ -69,16 +57,14 @@ class CopiedView:
         for folder in self._folders:
             entries = [entry for entry in iter_entries(folder) if entry.path not in self._skipped]
             is_crowded = folder in distant and len(entries) > MAX_DISTANT_ENTRIES
-            is_own = is_within_any(folder, roots)
+            is_inside = is_within_any(folder, roots)
             for entry in entries:
-                if is_own or entry.path in roots:
+                if is_inside or entry.path in roots:
                     tops.append(entry)
                 elif not is_crowded or entry.path in needed:
                     self._other_links.append(entry.path)
         sizes_B: dict[str, int] = {}
-        for top in sorted(
-            tops, key=lambda x: (x.is_dir(), not is_within(x.path, snapshot.current), x.name[0] == ".", x.path)
-        ):
+        for top in sorted(tops, key=lambda x: (x.is_dir(), not is_within(x.path, snapshot.current), x.path)):
             sizes_B.update(self._add(top))
         for path in sorted(sizes_B, key=sizes_B.__getitem__):
             self._room_B -= sizes_B[path]
@@ -123,4 +109,9 @@ class CopiedView:
     def link(self, root: str) -> None:
         """Complete a view that has all its files."""
         for path in sorted([*self.linked, *self._other_links], key=os.path.islink):
-            os.symlink(choose_target(path, root=root, places=self._places), root + path)
+            os.symlink(paths.choose_target(path, root=root, places=self._places), root + path)
+
+
+def is_small_folder(path: str) -> bool:
+    """Return whether a path is a folder for whose entries each view can have links."""
+    return os.path.isdir(path) and not any(itertools.islice(iter_entries(path), MAX_DISTANT_ENTRIES, None))

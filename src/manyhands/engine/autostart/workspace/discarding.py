@@ -14,7 +14,7 @@ from pathlib import Path
 
 from manyhands.engine.autostart.startup.sitecustomize import read_record, write_record
 from manyhands.engine.autostart.workspace import overlay, places, seccomp
-from manyhands.engine.autostart.workspace.paths import COMMON, OWN, is_source
+from manyhands.engine.autostart.workspace.paths import is_source
 from manyhands.engine.autostart.workspace.plan import Workspace, WorkspacePlan
 from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot, get_home
 from manyhands.engine.autostart.workspace.written import ROOT, is_result, iter_written
@@ -44,11 +44,11 @@ def list_written_files(folder: Path) -> set[str]:
 def plan_workspace(words: Sequence[str], scratch: str, common: Sequence[str] = ()) -> WorkspacePlan:
     """Return the plan of a dry run, which shares nothing but ``scratch``, devices and the ``common`` folders."""
     snapshot = ProjectSnapshot([], words, skipped=[scratch])
-    kinds = dict.fromkeys(map(os.path.realpath, [*places.DEVICES, "/dev/shm", scratch, *common]), COMMON)
-    kinds = {path: kind for path, kind in kinds.items() if os.path.isdir(path)}
+    shared = map(os.path.realpath, [*places.DEVICES, places.SHARED_MEMORY, scratch, *common])
+    kinds = dict.fromkeys(filter(os.path.isdir, shared), False)
     seeds = [get_home(), os.path.realpath(os.path.expanduser("~/.cache")), *snapshot.roots]
     seeds += [*places.list_temporary_folders(), *places.list_spelled_paths(snapshot, words)]
-    return WorkspacePlan(snapshot, kinds | dict.fromkeys(snapshot.roots, OWN), seeds, hidden=scratch)
+    return WorkspacePlan(snapshot, kinds | dict.fromkeys(snapshot.roots, True), seeds, hidden=scratch)
 
 
 def main(settings_text: str, words: list[str]) -> None:
@@ -57,9 +57,7 @@ def main(settings_text: str, words: list[str]) -> None:
 
     settings = json.loads(settings_text)
     scratch, folder = settings["scratch"], settings["folder"]
-    sessions = [
-        value for name, value in os.environ.items() if name.startswith(("OMPI_", "PMIX_")) and "DIR" in name.upper()
-    ]
+    sessions = [x for name, x in os.environ.items() if name.startswith(("OMPI_", "PMIX_")) and "DIR" in name.upper()]
     common = [*glob.glob(settings["common"]), *(x for x in sessions if x not in ("", *places.list_temporary_folders()))]
     plan = plan_workspace(words, scratch, common)
     workspace = Workspace(plan, Path(folder, f"files-{0 if settings['shares_files'] else os.getpid()}"))
@@ -83,9 +81,7 @@ def main(settings_text: str, words: list[str]) -> None:
     variables |= {name: os.path.join(scratch, name.lower()) for name in _COMPILER_CACHES}
     variables |= {"WANDB_MODE": "disabled", "HF_HUB_DISABLE_XET": "1"}  # whose compiled code cannot write to links
     record = read_record()
-    path = [
-        workspace.lead(x) if is_source(x, plan.snapshot.project) else x
-        for x in record.get("path", "").split(os.pathsep)
-    ]
+    folders = record.get("path", "").split(os.pathsep)
+    path = [workspace.lead(x) if is_source(x, plan.snapshot.project) else x for x in folders]
     write_record(record | {"workspace": workspace.describe(), "path": os.pathsep.join(path)}, variables)
     os.execve(sys.executable, [sys.executable, *map(workspace.lead, words)], variables)

@@ -16,17 +16,9 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from manyhands.engine.autostart.workspace.libc import call_libc, require_libc
-from manyhands.engine.autostart.workspace.paths import (
-    OWN,
-    find_existing,
-    find_kind,
-    is_within,
-    is_within_any,
-    iter_parents,
-    iter_parts_without,
-)
-from manyhands.engine.autostart.workspace.places import SHARED_MEMORY
-from manyhands.engine.autostart.workspace.snapshot import is_foreign
+from manyhands.engine.autostart.workspace.paths import find_existing, is_own, is_within, is_within_any, iter_parents
+from manyhands.engine.autostart.workspace.places import SHARED_MEMORY, iter_parts_without
+from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot, is_foreign
 from manyhands.engine.autostart.workspace.written import remove_tree
 
 #: With the value 0, workspaces are copies even where an overlay works.
@@ -55,18 +47,19 @@ def get_alias(name: str) -> str:
 class OverlayMounts:
     """Covers the own ``places``, and the ``seeds`` that a script is likely to write to, with few and large overlays.
 
-    The folder ``hidden`` appears empty. ``frozen`` files have a copy in the view.
+    The folder ``hidden`` appears empty.
     """
 
     def __init__(
-        self, places: Mapping[str, str], seeds: Iterable[str], *, current: str, hidden: str, frozen: Collection[str]
+        self, snapshot: ProjectSnapshot, places: Mapping[str, bool], seeds: Iterable[str], hidden: str
     ) -> None:
-        is_extended = any(is_within(x, SHARED_MEMORY) and not os.path.isdir(x) for x in places)  # by the script's files
-        self._places = places = {**places, SHARED_MEMORY: OWN} if is_extended else places
-        self._current = current
+        if any(places[x] and is_within(x, SHARED_MEMORY) and not os.path.isdir(x) for x in places):
+            places = {**places, SHARED_MEMORY: True}  # although semaphores and a loader's batches then lie on a disk
+        self._places = places
+        self._current = current = snapshot.current
         self._hidden = hidden
-        own = [path for path, kind in places.items() if kind == OWN and os.path.exists(path)]
-        seeds = [x for x in {current, *own, *map(find_existing, seeds)} if find_kind(places, x) == OWN]
+        own = [path for path in places if places[path] and os.path.exists(path)]
+        seeds = [x for x in {current, *own, *map(find_existing, seeds)} if is_own(places, x)]
         # Without privileges, the kernel rejects an overlay that would uncover what lies under another mount.
         divided = {os.sep, *(parent for point in list_mounts() for parent in iter_parents(point))}
         tops = {self._climb(x, divided) for x in seeds if x not in divided}
@@ -76,15 +69,15 @@ class OverlayMounts:
         self.areas = [x for x in tops if tops.isdisjoint(iter_parents(x))]
         self._binds = [x for x in own if not is_within_any(x, self.areas)]
         holes = set(own) - single
-        for path in (x for x, kind in places.items() if kind != OWN):
+        for path in (x for x in places if not places[x]):
             self._binds += iter_parts_without(path, holes) if is_within_any(path, self.areas) else [path]
         self._binds += single
-        self.areas += single.intersection(frozen)
+        self.areas += single.intersection(snapshot.files)
         # The kernel cannot copy up another user's folder, so the view begins with those that lead to a seed.
         self._folders = {x if os.path.isdir(x) else os.path.dirname(x) for x in seeds if is_within_any(x, self.areas)}
 
     def _climb(self, path: str, divided: Collection[str]) -> str:
-        while (parent := os.path.dirname(path)) not in divided and find_kind(self._places, parent) == OWN:
+        while (parent := os.path.dirname(path)) not in divided and is_own(self._places, parent):
             path = parent
         return path
 
@@ -112,7 +105,7 @@ class OverlayMounts:
                 overlays.append(path)
             elif path in layers or (path in sources and (path not in before or is_within_any(path, overlays))):
                 require_libc("mount", sources.get(path, path), path, 0, _BIND | _RECURSIVE, 0)
-        writable = {point for point in list_mounts() if find_kind(self._places, point) != OWN}
+        writable = {point for point in list_mounts() if not is_own(self._places, point)}
         writable = {x for x in writable if next((before[y] for y in (x, *iter_parents(x)) if y in before), True)}
         _set_read_only(os.sep, True)
         for path in *writable, *overlays:

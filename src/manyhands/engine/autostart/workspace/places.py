@@ -8,16 +8,10 @@ import os
 import re
 import sys
 import tempfile
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
-from manyhands.engine.autostart.workspace.paths import COMMON, OWN, find_existing, find_kind, is_within, is_within_any
-from manyhands.engine.autostart.workspace.snapshot import (
-    SYSTEM_FOLDERS,
-    ProjectSnapshot,
-    get_home,
-    iter_entries,
-    list_hidden_folders,
-)
+from manyhands.engine.autostart.workspace.paths import find_existing, is_own, is_within, is_within_any, iter_entries
+from manyhands.engine.autostart.workspace.snapshot import SYSTEM_FOLDERS, ProjectSnapshot, get_home, list_hidden_folders
 
 #: Limits on what is looked up: spelled paths, and the entries of a temporary folder and of each folder in that.
 MAX_SPELLED, MAX_TEMPORARY, MAX_INNER = 300, 200, 20
@@ -38,12 +32,20 @@ def list_temporary_folders() -> list[str]:
     return list(dict.fromkeys(map(os.path.realpath, filter(os.path.isdir, folders))))
 
 
-def get_compiler_cache() -> str:
-    """Return the folder in which `torch.compile` keeps its results by default."""
-    user = f"uid_{os.getuid()}"
+def _name_compiler_cache() -> str:
+    """Return the folder in which `torch.compile` keeps its results, inside the temporary one."""
     with contextlib.suppress(OSError):
-        user = getpass.getuser()
-    return os.path.join(tempfile.gettempdir(), f"torchinductor_{user}")
+        return f"torchinductor_{getpass.getuser()}"
+    return f"torchinductor_uid_{os.getuid()}"
+
+
+def make_temporary_folder() -> str:
+    """Make one with links into the user's. A view may lie on a network disk, and its path is too long for sockets."""
+    folder, users = tempfile.mkdtemp(prefix="trial-"), tempfile.gettempdir()
+    names = {x.name for x in itertools.islice(iter_entries(users), MAX_TEMPORARY) if x.path != folder}
+    for name in names | {_name_compiler_cache()}:
+        os.symlink(os.path.join(users, name), os.path.join(folder, name))
+    return folder
 
 
 def list_cache_variables() -> list[str]:
@@ -66,29 +68,39 @@ def list_spelled_paths(snapshot: ProjectSnapshot, words: Sequence[str]) -> list[
     return [x for x in dict.fromkeys(paths) if find_existing(x) != os.sep and not is_within_any(x, snapshot.roots)]
 
 
-def choose_trial_places(snapshot: ProjectSnapshot, spelled: Collection[str]) -> dict[str, str]:
-    """Return the places of a trial, which shares caches, the Python, devices and sockets with all others."""
+def choose_trial_places(snapshot: ProjectSnapshot, spelled: Collection[str]) -> dict[str, bool]:
+    """Return whether some places are a trial's own. It shares caches, the Python, devices and sockets."""
     home, temporary = get_home(), list_temporary_folders()
     own = [root for root in snapshot.roots if not is_within(home, root)]  # a sweep may start in the home folder
-    caches = [f"{home}/{name}" for name in _MADE_CACHES] + [get_compiler_cache()]
+    caches = [f"{home}/{name}" for name in _MADE_CACHES] + [f"{temporary[0]}/{_name_compiler_cache()}"]
     caches += (x for name in list_cache_variables() if not is_within_any(x := os.environ[name], own))
     for path in caches:
         with contextlib.suppress(OSError):
             os.mkdir(path, 0o700)
     caches += (x for pattern in _OTHER_CACHES for x in glob.glob(f"{glob.escape(home)}/{pattern}"))
-    places = dict.fromkeys(filter(os.path.isdir, [*map(os.path.realpath, list_hidden_folders()), *temporary]), OWN)
-    places |= dict.fromkeys([*DEVICES, *_list_sockets(temporary)], COMMON)
+    places = dict.fromkeys([*map(os.path.realpath, list_hidden_folders()), *temporary], True)
+    places |= dict.fromkeys([*DEVICES, *_list_sockets(temporary)], False)
     for path in map(os.path.realpath, [*caches, sys.prefix, sys.base_prefix, "/run/user", "/run/lock"]):
         if os.path.isdir(path) and not is_within(snapshot.current, path) and not is_within_any(path, own):
-            places[path] = COMMON
-    places |= dict.fromkeys([home] * (home != os.sep and os.path.isdir(home)) + snapshot.roots, OWN)
-    places |= {x: OWN for x in spelled if is_within(x, SHARED_MEMORY) and not is_within_any(x, caches)}
+            places[path] = False
+    places |= dict.fromkeys([home] * (home != os.sep and os.path.isdir(home)) + snapshot.roots, True)
+    places |= {x: True for x in spelled if is_within(x, SHARED_MEMORY) and not is_within_any(x, caches)}
     for path in snapshot.files:
-        if find_kind(places, path) != OWN:
+        if not is_own(places, path):
             folder = os.path.dirname(path)
             is_package = path.endswith(".py") and not any(is_within(place, folder) for place in places)
-            places[folder if is_package else path] = OWN
+            places[folder if is_package else path] = True
     return places
+
+
+def iter_parts_without(folder: str, holes: Collection[str]) -> Iterator[str]:
+    """Yield the largest files and folders that together cover a folder, apart from some ``holes`` below it."""
+    if not (holes := [hole for hole in holes if is_within(hole, folder)]):
+        yield folder
+    elif folder not in holes and os.access(folder, os.R_OK):
+        for name in os.listdir(folder):
+            if not os.path.islink(path := os.path.join(folder, name)):
+                yield from iter_parts_without(path, holes)
 
 
 def _list_sockets(folders: Sequence[str]) -> list[str]:

@@ -1,7 +1,7 @@
 """Chooses how a script's writes are kept apart on this machine, and builds and enters its workspaces."""
 
 import contextlib
-import itertools
+import dataclasses
 import json
 import os
 import re
@@ -12,18 +12,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from manyhands.engine.autostart.workspace import landlock, overlay
-from manyhands.engine.autostart.workspace.copies import CopiedView
-from manyhands.engine.autostart.workspace.paths import (
-    COMMON,
-    OWN,
-    find_existing,
-    find_kind,
-    is_within,
-    is_within_any,
-    iter_parts_without,
-)
-from manyhands.engine.autostart.workspace.places import MAX_TEMPORARY, SHARED_MEMORY, get_compiler_cache
-from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot, iter_entries
+from manyhands.engine.autostart.workspace.audit import FileAudit
+from manyhands.engine.autostart.workspace.copies import CopiedView, is_small_folder
+from manyhands.engine.autostart.workspace.paths import find_existing, is_own, is_within, is_within_any, iter_entries
+from manyhands.engine.autostart.workspace.places import SHARED_MEMORY, iter_parts_without, make_temporary_folder
+from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot
 from manyhands.engine.autostart.workspace.written import CONTROL, FILES, ROOT, WORK, Stamp, read_stamp, remove_tree
 
 #: In the control folder: what `audit` logs.
@@ -35,6 +28,7 @@ UNREAD_NS = 3 * 10**9
 _PATH_IN_WORD = re.compile(r"""^(?:[\w.-]+=)?(/.*)|(?<=['"])(/[^'"]*)""", re.DOTALL)
 
 
+@dataclasses.dataclass
 class WorkspacePlan:
     """What all workspaces in the folder ``hidden`` have in common.
 
@@ -42,42 +36,32 @@ class WorkspacePlan:
     ``is_enforced``, it has neither an overlay nor Landlock.
     """
 
-    def __init__(
-        self,
-        snapshot: ProjectSnapshot,
-        places: Mapping[str, str],
-        seeds: Sequence[str],
-        *,
-        hidden: str,
-        masked: Sequence[str] = (),
-        is_enforced: bool = True,
-    ) -> None:
-        self.snapshot = snapshot
-        self.places = dict(places)
-        self.seeds = tuple(seeds)
-        self.hidden = hidden
-        self.masked = [x for x in masked if x not in snapshot.files]
+    snapshot: ProjectSnapshot
+    places: Mapping[str, bool]
+    seeds: Sequence[str]
+    hidden: str
+    masked: Sequence[str] = ()
+    is_enforced: bool = True
+
+    def __post_init__(self) -> None:
+        snapshot, places = self.snapshot, self.places
         #: Files that are written in place, with others beside them: databases, and files that do not exist yet.
-        self.databases = [x for x, kind in places.items() if kind == COMMON and _may_be_database(x)]
+        self.databases = [x for x in places if not places[x] and _may_be_database(x)]
         #: Why there is no overlay.
-        self.obstacle = "this system has no overlays" if is_enforced else "--unprotected is given"
+        self.obstacle = "this system has no overlays" if self.is_enforced else "--unprotected is given"
         self.view: overlay.OverlayMounts | CopiedView
-        if is_enforced and overlay.is_wanted():
-            self.view = overlay.OverlayMounts(
-                {path: kind for path, kind in places.items() if path not in self.databases},
-                [*seeds, *self.databases, *snapshot.foreign],
-                current=snapshot.current,
-                hidden=hidden,
-                frozen=snapshot.files,
-            )
-            self.obstacle = self.view.find_obstacle(hidden)
-        elif is_enforced and overlay.VARIABLE in os.environ:
+        if self.is_enforced and overlay.is_wanted():
+            mounted = {path: places[path] for path in places.keys() - self.databases}
+            seeds = [*self.seeds, *self.databases, *snapshot.foreign]
+            self.view = overlay.OverlayMounts(snapshot, mounted, seeds, hidden=self.hidden)
+            self.obstacle = self.view.find_obstacle(self.hidden)
+        elif self.is_enforced and overlay.VARIABLE in os.environ:
             self.obstacle = f"{overlay.VARIABLE} is 0"
-        self.level = "landlock" if is_enforced and landlock.is_available() else "none"
+        self.level = "landlock" if self.is_enforced and landlock.is_available() else "none"
         if not self.obstacle:
             self.level = "overlay"
             return
-        self.view = CopiedView(snapshot, places, seeds, hidden=hidden, masked=self.masked)
+        self.view = CopiedView(snapshot, places, self.seeds, hidden=self.hidden, masked=self.masked)
         if any(is_within_any(os.path.dirname(x), snapshot.roots) for x in self.databases):
             self.level = "none"  # Landlock could allow a database's journal only with all else in its folder
 
@@ -132,12 +116,8 @@ class Workspace:
         os.symlink(ROOT + plan.snapshot.current, self.folder / FILES)
         temporary = os.path.realpath(tempfile.gettempdir())
         is_covered = isinstance(plan.view, overlay.OverlayMounts) and is_within_any(temporary, plan.view.areas)
-        if self.trial and not is_covered and find_kind(plan.places, temporary) == OWN:
-            # It lies beside the user's, since the view may be on a network disk, and its path is too long for sockets.
-            found = {x.path for x in itertools.islice(iter_entries(temporary), MAX_TEMPORARY)} | {get_compiler_cache()}
-            self._aliases[TEMPORARY] = tempfile.mkdtemp(prefix="trial-")
-            for name in set(map(os.path.basename, found)):
-                os.symlink(os.path.join(temporary, name), os.path.join(self._aliases[TEMPORARY], name))
+        if self.trial and not is_covered and is_own(plan.places, temporary):
+            self._aliases[TEMPORARY] = make_temporary_folder()
 
     def locate(self, name: str) -> str:
         """Return the path at which the script finds a real folder, such as ``control``."""
@@ -150,33 +130,28 @@ class Workspace:
             path = match[1] or match[2]
             known = find_existing(real := os.path.realpath(path))
             is_program = os.path.isfile(path) and os.access(path, os.X_OK) and real not in self.plan.snapshot.files
-            is_own = find_kind(self.plan.places, real) == OWN and known != os.sep and not is_program
-            is_in_view = real.startswith(self.plan.seeds) or os.path.exists(self.root + known)
-            if not (is_own and is_in_view) or is_within(real, self.plan.hidden):
+            is_led = is_own(self.plan.places, real) and known != os.sep and not is_program
+            is_in_view = real.startswith(tuple(self.plan.seeds)) or os.path.exists(self.root + known)
+            if not (is_led and is_in_view) or is_within(real, self.plan.hidden):
                 return match[0]
+            if self.trial and is_small_folder(known):  # so that any program can write there
+                FileAudit(**json.loads(self.describe())).make_own(self.root + known)
             return match[0].removesuffix(path) + self.root + path
 
         return _PATH_IN_WORD.sub(replace, word) if self.prefix else word
 
     def describe(self) -> str:
         """Return the field ``workspace`` of the script's start record, which has the arguments of `audit.FileAudit`."""
-        return json.dumps(
-            {
-                "trial": self.trial,
-                "root": self.prefix,
-                "project": self.plan.snapshot.project,
-                "hidden": self.plan.hidden,
-                "places": self.plan.places | dict.fromkeys(self._aliases.values() if self.prefix else (), COMMON),
-                "log": os.path.join(self.locate("control"), LOG_FILE),
-            }
-        )
+        places = {**self.plan.places, **dict.fromkeys(self._aliases.values() if self.prefix else (), False)}
+        view = {"root": self.prefix, "project": self.plan.snapshot.project, "hidden": self.plan.hidden}
+        log = os.path.join(self.locate("control"), LOG_FILE)
+        return json.dumps(view | {"places": places, "trial": self.trial, "log": log})
 
     def list_variables(self) -> dict[str, str]:
         """Return what has to change in the script's environment."""
         paths = {name: x for name, x in os.environ.items() if self.trial and self.prefix and os.path.isabs(x)}
         variables = {name: self.lead(x) for name, x in paths.items() if os.path.realpath(x) in self.plan.seeds}
-        variables["PWD"] = self.current
-        variables |= {"HOME": self.lead(os.path.expanduser("~"))} if self.prefix else {}
+        variables |= {"PWD": self.current} | ({"HOME": self.lead(os.path.expanduser("~"))} if self.prefix else {})
         return variables | ({"TMPDIR": self.locate(TEMPORARY)} if TEMPORARY in self._aliases else {})
 
     def enter(self) -> None:
@@ -187,9 +162,9 @@ class Workspace:
             return
         os.chdir(self.current)
         if plan.level == "landlock":
-            own = [path for path, kind in plan.places.items() if kind == OWN]
+            own = [path for path in plan.places if plan.places[path]]
             # A cache has to take new files beside one of which the view has a copy.
-            holes = [x for x in own if x not in self.stamps or find_kind(plan.places, os.path.dirname(x)) != COMMON]
+            holes = [x for x in own if x not in self.stamps or is_own(plan.places, os.path.dirname(x))]
             holes = [x for x in holes if os.path.exists(x) and not is_within(x, SHARED_MEMORY)]  # semaphores need it
             others = [x for path in plan.places.keys() - own for x in iter_parts_without(path, holes)]
             landlock.restrict_writes([self.root, *self._aliases.values(), *others])

@@ -11,13 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
-from manyhands.engine.autostart.workspace.paths import (
-    CODE_SUFFIXES,
-    CONFIGURATION_SUFFIXES,
-    is_within,
-    is_within_any,
-    iter_parents,
-)
+from manyhands.engine.autostart.workspace.paths import is_within, is_within_any, iter_entries, iter_parents
 
 #: What a snapshot holds besides the code that is known to run. Each trial copies it, in about 0.1 ms for each file.
 MAX_CODE_FILES, MAX_FILES, MAX_FILE_B, MAX_TOTAL_B = 2000, 1000, 2**20, 2**25
@@ -26,6 +20,9 @@ MAX_SCANNED_EACH, MAX_SCANNED = 5000, 30_000
 #: Up to `MAX_ROOTS` places outside are followed, to which the project's links and relative paths lead. Beyond
 #: `MAX_SINGLE_FILES`, a link to a file stands for its whole folder.
 MAX_SINGLE_FILES, MAX_ROOTS = 100, 300
+#: Code, and what configures it.
+CODE_SUFFIXES = ".py", ".sh"
+CONFIGURATION_SUFFIXES = ".yaml", ".yml", ".toml", ".json", ".jsonnet", ".ini", ".cfg", ".conf", ".gin", ".env"
 #: Marks the folder of a sweep.
 SWEEP_FILE = "sweep.json"
 #: Linux's and macOS's own folders, in which users keep no results.
@@ -57,12 +54,12 @@ class ProjectSnapshot:
         self.links: dict[str, str] = {}
         #: The project, and all that its links and its relative paths lead to.
         self.roots = list(dict.fromkeys([self.current, self.project]))
-        #: Files that are too large or too many to be taken.
+        #: The files that it has not taken, with those of folders of data last.
         self.others: list[str] = []
         #: The folders of another user or group, which the kernel does not copy into an overlay.
         self.foreign: list[str] = []
-        #: Whether the project has more code than is taken.
-        self.lacks_code = False
+        #: The limits that the project exceeds.
+        self.warnings: set[str] = set()
         self._skipped = skipped
         self._caches = list_hidden_folders()
         self._words = words
@@ -93,6 +90,8 @@ class ProjectSnapshot:
             return False
         if not is_within_any(path, self.roots) and len(self.roots) < MAX_ROOTS:
             self.roots.append(path)
+        elif not is_within_any(path, self.roots):
+            self.warnings.add(f"the project links to over {MAX_ROOTS} places; further ones in caches are not protected")
         return is_within_any(path, self.roots)
 
     def _add_link(self, link: os.DirEntry[str]) -> None:
@@ -121,15 +120,17 @@ class ProjectSnapshot:
                     self.foreign += [entry.path] * (is_foreign(entry.path) and os.access(entry, os.W_OK))
                 elif not is_data or (_rank(entry.name) < 2 and not entry.name.endswith(".json")):
                     found += [entry.path] * entry.is_file()
+                else:
+                    self.others.append(entry.path)
         return found
 
     def _take_small_files(self, paths: list[str]) -> None:
         for path in sorted(paths, key=lambda x: (_rank(x), x.count(os.sep))):
             if len(self.files) < (MAX_CODE_FILES if _rank(path) < 2 and not path.endswith(".json") else MAX_FILES):
                 self._take(path, max_B=min(MAX_FILE_B, MAX_TOTAL_B - self._total_B))
-            else:
-                self.lacks_code |= not _rank(path) and path not in self.files
-        self.others += (path for path in paths if path not in self.files)
+            elif not _rank(path) and path not in self.files:
+                self.warnings.add(f"the project has over {MAX_CODE_FILES:,} files of code, so trials see edits of some")
+        self.others[:0] = (path for path in paths if path not in self.files)
 
     def _take(self, path: str, *, max_B: int | None) -> None:
         with contextlib.suppress(OSError):
@@ -185,12 +186,6 @@ def _rank(name: str) -> int:
     return 0 if name.endswith(CODE_SUFFIXES) else 1 if name.endswith(CONFIGURATION_SUFFIXES) else 2
 
 
-def iter_entries(folder: str) -> Iterator[os.DirEntry[str]]:
-    """Yield the entries of a folder, if it can be read."""
-    with contextlib.suppress(OSError), os.scandir(folder) as entries:
-        yield from entries
-
-
 def iter_tree(top: os.DirEntry[str], skipped: Collection[str]) -> Iterator[os.DirEntry[str]]:
     """Yield an entry and all below it, level by level, without entering links or the folders of tools."""
     levels: list[Iterator[os.DirEntry[str]]] = [iter([top])]
@@ -202,6 +197,7 @@ def iter_tree(top: os.DirEntry[str], skipped: Collection[str]) -> Iterator[os.Di
 
 
 def is_tool_folder(path: str) -> bool:
-    """Return whether a folder is the system's, git's, Python's or another sweep's."""
+    """Return whether a folder is the system's, git's, Python's, another sweep's or a hidden one at home."""
     is_named = path in SYSTEM_FOLDERS or os.path.basename(path) in _TOOL_FOLDERS
-    return is_named or any(os.path.exists(f"{path}/{name}") for name in _TOOL_MARKS)
+    is_hidden = os.path.basename(path)[:1] == "." and os.path.dirname(path) == get_home()
+    return is_named or is_hidden or any(os.path.exists(f"{path}/{name}") for name in _TOOL_MARKS)

@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from manyhands.engine.autostart.workspace.paths import LINK_MARK, is_within
+from manyhands.engine.autostart.workspace.paths import LINK_MARK, is_within, iter_entries
 
 #: In a workspace's folder: the view, and afterwards what the script has written in and outside its current folder.
 ROOT, FILES, ELSEWHERE = "view", "files", "elsewhere"
@@ -17,7 +17,6 @@ CONTROL, WORK = ".control", ".work"
 
 #: How programs report a write that the workspace has rejected.
 DENIED_WRITE = re.compile(r"Permission denied|Read-only file system|readonly database|Value too large for defined data")
-
 #: The size and time of a file, by which a change shows.
 Stamp = tuple[int, int]
 
@@ -25,14 +24,13 @@ Stamp = tuple[int, int]
 def read_stamp(path: str) -> Stamp | None:
     """Return a file's stamp; None if there is no such file."""
     with contextlib.suppress(OSError):
-        status = os.stat(path)
-        return status.st_size, status.st_mtime_ns
+        return (status := os.stat(path)).st_size, status.st_mtime_ns
     return None
 
 
 def iter_files(root: str, folder: str = "") -> Iterator[str]:
     """Yield the real paths of the files and links in a view."""
-    for entry in _list_entries(root + folder):
+    for entry in iter_entries(root + folder):
         if entry.is_dir(follow_symlinks=False):
             yield from iter_files(root, f"{folder}/{entry.name}")
         elif entry.is_symlink() or entry.is_file():
@@ -48,12 +46,6 @@ def iter_written(root: str, stamps: Mapping[str, Stamp | None]) -> Iterator[str]
 def is_result(path: str) -> bool:
     """Return whether a written file is more than a cache of Python or git."""
     return "/__pycache__/" not in path and not path.endswith("/.git/index")
-
-
-def _list_entries(folder: str) -> list[os.DirEntry[str]]:
-    with contextlib.suppress(PermissionError, FileNotFoundError), os.scandir(folder) as listing:
-        return list(listing)
-    return []
 
 
 def collect_files(folder: Path, stamps: Mapping[str, Stamp | None], links: Mapping[str, str]) -> None:
@@ -80,7 +72,7 @@ def collect_files(folder: Path, stamps: Mapping[str, Stamp | None], links: Mappi
 
 
 def _prune(root: str, folder: str, results: set[str]) -> None:
-    for entry in _list_entries(root + folder):
+    for entry in list(iter_entries(root + folder)):
         original = f"{folder}/{entry.name}"
         with contextlib.suppress(PermissionError):
             if entry.is_symlink():
@@ -132,7 +124,7 @@ def remove_tree(top: str) -> None:
     with contextlib.suppress(OSError):
         if not os.access(top, os.R_OK | os.W_OK | os.X_OK):
             os.chmod(top, 0o700)
-        for entry in _list_entries(top):
+        for entry in list(iter_entries(top)):
             with contextlib.suppress(OSError):
                 remove_tree(entry.path) if entry.is_dir(follow_symlinks=False) else os.unlink(entry)
         os.rmdir(top)
