@@ -151,6 +151,12 @@ for name in "last.ckpt", "model.pt":
     assert confined.read_trials("metrics") == [{"acc": 1}, {"acc": 2}]
 
 
+def test_result_of_the_users_that_all_settings_report_is_named(project):
+    write_files({"results/score.txt": "0.77"})
+    project.write("(p := Path('results/score.txt')).exists() or p.write_text(X)\nprint('score', p.read_text())")
+    assert re.search("All trials have identical values.* read results/score.txt", project.run("1,2", "--metric=score"))
+
+
 def test_small_file_counts_if_a_shell_reads_it_or_the_script_writes_it_back(confined):
     write_files({"d.csv": "1", "config.json": "1", "src/lab.py": "K = 1"})
     confined.write(f"""

@@ -122,10 +122,17 @@ class SweepReport:
         return [*findings, *self._check_spread(), *(self._describe_metrics() if self._done else ())]
 
     def _check_spread(self) -> Iterator[str]:
-        """Yield a warning if no seed has changed any number."""
+        """Yield a warning if no setting, or no seed, has changed any number."""
+        values = {tuple(row.values.values()) for row in self._done}
+        read = f" They have read {format_names(names)}." if (names := self._results.first_inputs) else ""
+        if len(self._summary.groups) > 1 and len(self._done) > 1 and len(values) == 1 and set(*values) - {None}:
+            yield (
+                "All trials have identical values. Either the script ignores the settings, or all take a result or a "
+                f"checkpoint of yours: move it away, and add --rerun all.{read}"
+            )
+            return
         moments = [x for group in self._summary.groups.values() for x in group.moments[:-1] if x.count > 1]
         if self._sweep.mean_over and moments and not any(x.squares for x in moments):
-            read = f" They have read {format_names(names)}." if (names := self._results.first_inputs) else ""
             yield (
                 f"Trials that differ in {' and '.join(self._sweep.mean_over)} have identical values. Either the script "
                 f"ignores that, or all resume from a checkpoint of yours: move it away, and add --rerun all.{read}"
