@@ -157,7 +157,7 @@ class TrialKeeper:
         outputs = self._files.list_outputs(
             workspace.folder, trial_log.entries[audit.APPENDED], trial_log.entries[audit.REPLACED]
         )
-        if outputs.files and record.status == "done" and not record.is_remote:
+        if record.status == "done" and not record.is_remote:
             outputs.store()
         tables = [path for path, file in outputs.files.items() if not file.checksum]
         inputs = {name: x for name, x in inputs.items() if name not in tables}  # which change with each trial

@@ -37,10 +37,8 @@ class OutsideFile:
     checksum: str = ""
     start: int = 0
     is_settled: bool = False
-    #: Of the published file.
-    modified_ns: int | None = None
-    #: The size of the table before the rows were added, which is None until that has begun.
-    size_B: int | None = None
+    modified_ns: int | None = None  # of the published file
+    size_B: int | None = None  # of the table before the rows were added, once that has begun
 
 
 def hash_content(path: str) -> str:
@@ -82,9 +80,10 @@ class TrialOutputs:
         return f"{self._trial / ELSEWHERE}{path}"
 
     def store(self) -> None:
-        """Write the list of the files."""
-        with files.open_atomic(self._trial / OUTPUTS_FILE) as file:
-            json.dump({path: vars(x) for path, x in self.files.items()}, file)
+        """Write the list of the files, if there are any."""
+        if self.files:
+            with files.open_atomic(self._trial / OUTPUTS_FILE) as file:
+                json.dump({path: vars(x) for path, x in self.files.items()}, file)
 
     def publish(self, part: str = "") -> None:
         """Publish the files that have ``part`` in their path. The trial's record notes those that have to stay."""
@@ -114,23 +113,24 @@ class TrialOutputs:
             file.modified_ns = os.lstat(path).st_mtime_ns
 
     def _add_rows(self, path: str, file: OutsideFile) -> None:
-        own = Path(self.locate(path)).read_bytes()
+        own, size_B = Path(self.locate(path)).read_bytes(), (read_stamp(path) or (0,))[0]
+        if size_B:
+            with open(path, "rb") as table:
+                if table.read(len(header := own[: file.start].partition(b"\n")[0].rstrip())) != header:
+                    raise FileExistsError(0, "a table has other columns")
+            if file.size_B is not None and b"\n" + own[file.start :] in b"\n" + Path(path).read_bytes():
+                return  # a command was killed after it had added them
+        file.size_B = size_B
+        self.store()
         os.makedirs(os.path.dirname(path), exist_ok=True)
-        with open(path, "a+b") as table:
-            if file.size_B is not None:  # a command was killed here
-                table.seek(file.size_B)
-                if table.read(len(rows := own[file.start * bool(file.size_B) :])) == rows:
-                    return
-            size_B, header = table.seek(0, os.SEEK_END), own[: file.start].partition(b"\n")[0].rstrip()
-            table.seek(0)
-            if size_B and table.read(len(header)) != header:
-                raise FileExistsError(0, "a table has other columns")
-            file.size_B = size_B
-            self.store()
-            table.write(own[file.start * bool(size_B) :])
+        with open(path, "ab") as end:
+            end.write(own[file.start * bool(size_B) :])
 
     def withdraw(self) -> None:
         """Take back what is still as the trial has published it."""
+        for file in self.files.values():
+            file.is_settled = False  # so that the trial is published again if this command gets no further
+        self.store()
         for path, file in self.files.items():
             try:
                 if file.size_B is not None:
@@ -139,9 +139,8 @@ class TrialOutputs:
                     place_new_file(path, source)
             except (OSError, ValueError) as e:
                 log.warning("%s may keep what %s has written (%s)", path, self._trial.name, e)
-            file.is_settled, file.size_B = False, None
-        if self.files:
-            self.store()
+            file.size_B = None
+        self.store()
 
     def _remove_rows(self, path: str, file: OutsideFile) -> None:
         own, table = Path(self.locate(path)).read_bytes(), Path(os.path.realpath(path))
