@@ -69,6 +69,8 @@ class History:
         self.mine = {}  # the user's files
         self.lines = []  # the user's rows
         self.removed = set()  # the paths and tags of what the user has removed or replaced
+        # A killed command may not have recorded a row that it has added, so the next adds that again if it is missing.
+        self.has_ended, self.may_return = True, set()
         self.control.mkdir()
         for name in "project/model", "runs/paper/model", "notes", "data":
             self.write(self.home / name)
@@ -98,6 +100,7 @@ class History:
         rows = self.table.read_text().splitlines(keepends=True) if self.table.exists() else []
         if action == "replace the table":
             self.removed.update((self.table, row.strip().partition(",")[2]) for row in rows)
+            self.may_return.update(row.strip() for row in rows if not self.has_ended)
             rows, self.lines = [], []
         self.lines.append(f"mine,{self.random.random()}\n")
         self.table.write_text("".join([*(rows or [HEADER]), self.lines[-1]]))
@@ -166,7 +169,9 @@ class History:
             assert not path.exists() or path.read_text().strip() in tags.values(), (path, path.read_text(), tags)
         text = self.table.read_text() if self.table.exists() else HEADER
         expected = [f"{x},{tag}" for x, tag in tags.items() if (self.table, tag) not in self.removed]
-        assert sorted(re.findall(r"(?m)^\d.*", text)) == sorted(expected), (text, expected)
+        found = re.findall(r"(?m)^\d.*", text)
+        expected += {f"{x},{tag}" for x, tag in tags.items()} & self.may_return & set(found)
+        assert sorted(found) == sorted(expected), (text, expected)
         assert text.rfind(HEADER) == 0, text
 
     def play(self):
@@ -174,9 +179,9 @@ class History:
         for number in range(1, count + 1):
             for _ in range(self.random.randint(0, 3)):
                 self.edit()
-            has_ended = self.run(number, min(number + 1, 4), is_last=number == count)
+            self.has_ended = self.run(number, min(number + 1, 4), is_last=number == count)
             self.check_mine()
-            if has_ended:
+            if self.has_ended:
                 self.check_published()
 
 
