@@ -69,8 +69,8 @@ class History:
         self.mine = {}  # the user's files
         self.lines = []  # the user's rows
         self.removed = set()  # the paths and tags of what the user has removed or replaced
-        # A killed command may not have recorded a row that it has added, so the next adds that again if it is missing.
-        self.has_ended, self.may_return = True, set()
+        # After a kill in the midst of adding or withdrawing a row, the next command adds it if it is missing.
+        self.was_killed = False
         self.control.mkdir()
         for name in "project/model", "runs/paper/model", "notes", "data":
             self.write(self.home / name)
@@ -100,7 +100,6 @@ class History:
         rows = self.table.read_text().splitlines(keepends=True) if self.table.exists() else []
         if action == "replace the table":
             self.removed.update((self.table, row.strip().partition(",")[2]) for row in rows)
-            self.may_return.update(row.strip() for row in rows if not self.has_ended)
             rows, self.lines = [], []
         self.lines.append(f"mine,{self.random.random()}\n")
         self.table.write_text("".join([*(rows or [HEADER]), self.lines[-1]]))
@@ -170,7 +169,8 @@ class History:
         text = self.table.read_text() if self.table.exists() else HEADER
         expected = [f"{x},{tag}" for x, tag in tags.items() if (self.table, tag) not in self.removed]
         found = re.findall(r"(?m)^\d.*", text)
-        expected += {f"{x},{tag}" for x, tag in tags.items()} & self.may_return & set(found)
+        removed = {f"{x},{tag}" for x, tag in tags.items() if (self.table, tag) in self.removed}
+        expected += removed & set(found) if self.was_killed else ()
         assert sorted(found) == sorted(expected), (text, expected)
         assert text.rfind(HEADER) == 0, text
 
@@ -179,9 +179,10 @@ class History:
         for number in range(1, count + 1):
             for _ in range(self.random.randint(0, 3)):
                 self.edit()
-            self.has_ended = self.run(number, min(number + 1, 4), is_last=number == count)
+            has_ended = self.run(number, min(number + 1, 4), is_last=number == count)
+            self.was_killed |= not has_ended
             self.check_mine()
-            if self.has_ended:
+            if has_ended:
                 self.check_published()
 
 
