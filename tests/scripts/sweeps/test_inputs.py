@@ -3,6 +3,7 @@
 import functools
 import json
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -45,9 +46,60 @@ X == "shell" and os.system(". conf/b" + ".sh")
     assert confined.list_started() == sorted([*files] * 2)
 
 
+@pytest.mark.parametrize(
+    "options", [(), ("--hosts=a", "--send=data", "--send=scale.sh", "--env=SCALE")], ids=["here", "host"]
+)
+def test_change_of_large_data_or_of_a_variable_outdates_the_trials_that_have_read_it(confined, monkeypatch, options):
+    files = {"open": "data/a.csv", "program": "data/b.bin", "many": "data/samples/249.txt"}
+    write_files({"data/a.csv": "1" * 2**21, "data/b.bin": "1" * 2**21, "data/unread": "1" * 2**21})
+    write_files({f"data/samples/{n}.txt": "1" for n in range(1250)} | {"scale.sh": "echo $SCALE"})
+    monkeypatch.setenv("SCALE", "1")
+    confined.write("""
+X == "open" and open("data/a.csv").read(1)
+X == "program" and os.system("head -c 1 data/b.bin")
+X == "many" and [open(f"data/samples/{n}.txt").close() for n in range(250)]
+X == "variable" and os.system("sh scale" + ".sh")
+""")
+    run = functools.partial(confined.run, ",".join([*files, "variable"]), *options)
+    run()
+    write_files({"data/unread": "2" * 2**22})
+    monkeypatch.setenv("UNREAD", "1")
+    assert "changed" not in run()
+    for count, path in enumerate(files.values(), 1):
+        Path(path).write_text(Path(path).read_text() + "2")
+        assert path.replace("249", "*") in run()
+        assert confined.read_trials("is_outdated") == [number < count for number in range(4)]
+    monkeypatch.setenv("SCALE", "2")
+    assert "$SCALE" in run("--rerun=x=open,program,many")
+    run("--again")
+    assert confined.read_trials("is_outdated") == [False] * 4
+    assert confined.list_started() == sorted([*files, "variable"] * 2)
+
+
+def test_variable_counts_once_it_is_set_and_no_value_is_stored(project, monkeypatch):
+    project.write("print('lr', os.environ.get('LR_SCALE', 1), os.getenv('HF_TOKEN'), os.getenv(f'APP_{X}'))")
+    monkeypatch.setenv("HF_TOKEN", "first")
+    project.run("1")
+    monkeypatch.setenv("HF_TOKEN", "second")
+    assert "changed" not in project.run("1")
+    for name, shown in ("LR_SCALE", "$LR_SCALE"), ("APP_1", "$APP_"):
+        monkeypatch.setenv(name, "0.123456")
+        assert shown in project.run("1")
+        assert "changed" not in project.run("1", "--again")
+    assert not re.search("HF_TOKEN|0.123456", (project.out / "sweep.json").read_text())
+
+
+def test_shared_data_is_an_input_but_not_what_trials_write_there(project):
+    write_files({"data/table": "1" * 2**21, "data/count": ""})
+    project.write("open('data/table').read(1)\nPath('data/count').write_text(Path('data/count').read_text() + X)")
+    assert "changed" not in project.run("1,2", "--shared=data", "--at-once=1")
+    os.truncate("data/table", 2**22)
+    assert "(data/table)" in project.run("1,2", "--shared=data")
+
+
 def test_configuration_outside_the_project_is_frozen_or_noticed(confined):
-    write_files({"../named/a.yaml": "1", confined.control / "b.yaml": "1"})
-    confined.write("print('a', open(sys.argv[2]).read(), 'b', (CONTROL / 'b.yaml').read_text())\npause()")
+    write_files({"../named/a.yaml": "1", "../b.yaml": "1"})
+    confined.write("print('a', open(sys.argv[2]).read(), 'b', (CONTROL.parent / 'b.yaml').read_text())\npause()")
     words = (
         "--over=x=1,2",
         "--at-once=1",
@@ -59,7 +111,7 @@ def test_configuration_outside_the_project_is_frozen_or_noticed(confined):
     )
     command = confined.command("sweep", "--out=out", *words)
     confined.await_paused(1)
-    write_files({confined.control / "b.yaml": "2", "../named/a.yaml": "2"})
+    write_files({"../b.yaml": "2", "../named/a.yaml": "2"})
     confined.release()
     finish(command)
     assert confined.read_trials("metrics") == [{"a": 1, "b": 1}, {"a": 1, "b": 2}]
@@ -99,6 +151,12 @@ for name in "last.ckpt", "model.pt":
     assert confined.read_trials("metrics") == [{"acc": 1}, {"acc": 2}]
 
 
+def test_result_of_the_users_that_all_settings_report_is_named(project):
+    write_files({"results/score.txt": "0.77"})
+    project.write("(p := Path('results/score.txt')).exists() or p.write_text(X)\nprint('score', p.read_text())")
+    assert re.search("All trials have identical values.* read results/score.txt", project.run("1,2", "--metric=score"))
+
+
 def test_small_file_counts_if_a_shell_reads_it_or_the_script_writes_it_back(confined):
     write_files({"d.csv": "1", "config.json": "1", "src/lab.py": "K = 1"})
     confined.write(f"""
@@ -124,12 +182,14 @@ def test_trial_does_not_resume_unnoticed_from_another_at_an_absolute_path(confin
     confined.write(script.format(1))
     words = "--over=x=1,2", "--at-once=1", "--metric=acc", "job.py", "{x}"
     text = finish(confined.command("sweep", "--out=fixed", *words, home / "fixed"))
-    assert ("acc 2" in text, "which an earlier trial has written" in text) == (True, False)
+    assert "acc 2" in text
+    assert "acc 3" in finish(confined.command("sweep", "--out=fixed", "--over=x=3", *words[1:], home / "fixed"))
+    assert (home / "fixed").read_text() == "1"
     for length in 1, 2:
         confined.write(script.format(length))
         finish(confined.command("sweep", "--out=out", "--again", *words, home / "{trial}"))
     assert confined.read_trials("metrics") == [{"acc": 11}, {"acc": 22}]
-    assert (home / "x-2.1").read_text() == "2"
+    assert [(home / "x-2").read_text(), Path(f"out/earlier/x-2.1/elsewhere{home}/x-2").read_text()] == ["22", "2"]
 
 
 @pytest.mark.parametrize("target", ["sys.stdout", "open('log', 'w')"])
@@ -152,10 +212,10 @@ for epoch in range(2000):
 
 def test_results_under_absolute_arguments_come_back_from_a_host(project):
     project.write("for path in map(Path, sys.argv[2:]):\n    path.mkdir(parents=True), (path / 'best').write_text(X)")
-    paths = f"{project.folder}/runs/{{trial}}", f"{project.control}/{{trial}}"
+    paths = f"{project.folder}/runs/{{trial}}", f"{project.folder.parent}/models/{{trial}}"
     finish(project.command("sweep", "--out=out", "--hosts=a", "--over=x=1", "job.py", "{x}", *paths))
     assert project.read_files(1) == {"runs/x-1/best": "1"}
-    assert Path(f"{project.out}/trials/x-1/elsewhere{project.control}/x-1/best").read_text() == "1"
+    assert Path(f"{project.out}/trials/x-1/elsewhere{project.folder.parent}/models/x-1/best").read_text() == "1"
 
 
 def test_sweep_of_format_1_takes_further_seeds(project):

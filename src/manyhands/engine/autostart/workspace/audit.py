@@ -1,7 +1,7 @@
 """Runs in each Python of a workspace as an audit hook. It imports little, and the guarantee does not rest on it.
 
-It logs what a trial reads, and notices two trials that write the same file in place. In a copied view it replaces a
-link before the script writes through it: a file becomes a copy, and a folder a real one with links in it.
+It logs what a trial reads and writes. In a copied view it replaces a link before the script writes through it: a file
+becomes a copy, and a folder a real one with links in it.
 """
 
 import _thread
@@ -16,21 +16,12 @@ from types import ModuleType
 from typing import Any
 
 from manyhands.engine.autostart.startup.sitecustomize import ImportWatcher
-from manyhands.engine.autostart.workspace.paths import (
-    COMMON,
-    LINK_MARK,
-    OWN,
-    choose_target,
-    find_kind,
-    is_source,
-    is_within,
-    iter_parents,
-)
+from manyhands.engine.autostart.workspace import paths
+from manyhands.engine.autostart.workspace.paths import LINK_MARK, choose_target, is_own, is_source, is_within
 
 #: The kinds of entries in the log. Each has a text and a number.
-STARTED, NOTE, USED_GPU = "started", "note", "gpu"
-READ, REPLACED, APPENDED, CLAIMED = "read", "replaced", "appended", "claimed"
-#: The most files of one suffix that a process logs, apart from code. Compilers write thousands, and loaders read more.
+STARTED, USED_GPU, READ, REPLACED, APPENDED = "started", "gpu", "read", "replaced", "appended"
+#: The most files of one suffix that a process logs, apart from code. Of further reads, it logs ``FOLDER/*.SUFFIX``.
 MAX_LOGGED = 200
 _MAX_LINK_DEPTH = 40
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -45,18 +36,10 @@ def watch_files(**settings: Any) -> None:
 
 
 class FileAudit:
-    """``root`` is that of a copied view, and empty in an overlay. A dry run has no ``trial`` and no ``claims``."""
+    """``root`` is that of a copied view, and empty in an overlay. A dry run has no ``trial``."""
 
     def __init__(
-        self,
-        *,
-        trial: str,
-        root: str,
-        project: str,
-        hidden: str,
-        places: Mapping[str, str],
-        log: str,
-        claims: str,
+        self, *, trial: str, root: str, project: str, hidden: str, places: Mapping[str, bool], log: str
     ) -> None:
         self._trial = trial
         self._root = root
@@ -64,8 +47,8 @@ class FileAudit:
         self._hidden = hidden
         self._places = places
         self._log_file = log
-        self._claims = claims
         self._logged: dict[tuple[str, str], set[str]] = {}  # by the kind and the suffix
+        self._firsts: dict[str, str] = {}  # beyond those, one file of each folder and suffix
         self._busy: set[int] = set()  # the threads that are inside a handler
 
     def install(self) -> None:
@@ -74,17 +57,17 @@ class FileAudit:
             "open": self._open,
             "exec": lambda code: self._note_read(getattr(code, "co_filename", "<")),
             "os.rename": self._move,
-            "os.remove": self._before_removal,
-            "os.truncate": lambda path, _: self._before_change(path),
-            "sqlite3.connect": self._connect,
         }
         if self._root:
             handlers |= {
                 "import": self._lead_imports,
+                "os.remove": lambda path, fd: self._check(self._locate(path, fd, follows=False)),
+                "os.truncate": lambda path, _: self._before_change(path),
+                "sqlite3.connect": self._connect,
                 "os.link": self._move,
                 "os.symlink": lambda _, path, fd: self._locate(path, fd, follows=False),
                 "os.mkdir": self._make_folder,
-                "os.chdir": lambda path: self._detach(self._locate(path)),
+                "os.chdir": self.make_own,
                 "os.scandir": self._scan,
                 **dict.fromkeys(("os.rmdir", "shutil.rmtree"), self._before_change),
                 **dict.fromkeys(("os.chmod", "os.chown", "os.utime"), self._before_metadata),
@@ -128,7 +111,7 @@ class FileAudit:
 
             @functools.wraps(original)
             def save(*args: Any, **kwargs: Any) -> Any:
-                self._handle(self._before_overwrite, args[1] if len(args) > 1 else kwargs.get(keyword), True)
+                self._handle(self._before_overwrite, args[1] if len(args) > 1 else kwargs.get(keyword))
                 return original(*args, **kwargs)
 
             save.__module__ = module.__name__  # where pickle finds it
@@ -140,18 +123,23 @@ class FileAudit:
         with contextlib.suppress(OSError), open(self._log_file, "ab") as file:  # the trial has ended
             file.write(os.fsencode(f"{kind} {number} {text}\0"))
 
-    def _is_new(self, kind: str, path: str) -> bool:
-        """Return whether a trial has yet to log a file, and has room for it."""
-        logged = self._logged.setdefault((kind, suffix := os.path.splitext(path)[1][:12].rstrip("0123456789")), set())
-        if not self._trial or path in logged or (len(logged) >= MAX_LOGGED and suffix != ".py"):
-            return False
-        logged.add(path)
-        return True
+    def _note(self, kind: str, path: str) -> None:
+        """Log a trial's file once, with its time if it is read, and otherwise with its size."""
+        suffix = os.path.splitext(path)[1]
+        logged = self._logged.setdefault((kind, suffix[:12].rstrip("0123456789")), set())
+        if len(logged) >= MAX_LOGGED and suffix != ".py" and path not in logged:
+            pattern = os.path.join(os.path.dirname(path), f"*{suffix}")
+            path = pattern if self._firsts.setdefault(pattern, path) != path else path
+        if self._trial and path not in logged:
+            status = os.stat(path) if os.path.exists(path) else None
+            if status or kind != READ or "*" in path:  # a missing file may be made later
+                logged.add(path)
+                number = (status.st_mtime_ns if kind == READ else status.st_size) if status else 0
+                self._log(kind, os.path.realpath(path).removeprefix(self._root), number)
 
     def _note_read(self, path: str) -> None:
-        if _is_users(path) and self._is_new(READ, path):
-            with contextlib.suppress(OSError):
-                self._log(READ, os.path.realpath(path).removeprefix(self._root), os.stat(path).st_mtime_ns)
+        if not (path.startswith(_LIBRARIES) or "-packages" in path or "__pycache__" in path):
+            self._note(READ, path)
 
     def _note_gpu(self) -> None:
         if is_initialized := getattr(sys.modules.get("torch.cuda"), "is_initialized", None):
@@ -178,12 +166,9 @@ class FileAudit:
         @functools.wraps(resolve)
         def realpath(filename: Any, **options: Any) -> Any:
             resolved, own = resolve(filename, **options), os.path.abspath(filename)
-            way = os.fsdecode(own), *iter_parents(os.fsdecode(own))
-            return (
-                own
-                if not is_within(os.fsdecode(resolved), self._root) and any(map(self._find_original, way))
-                else resolved
-            )
+            way = os.fsdecode(own), *paths.iter_parents(os.fsdecode(own))
+            has_left = not is_within(os.fsdecode(resolved), self._root)
+            return own if has_left and any(map(self._find_original, way)) else resolved
 
         return realpath
 
@@ -204,6 +189,11 @@ class FileAudit:
                 target = os.path.join(os.path.dirname(place), os.readlink(place))
                 if is_within(place, "/proc") or not (place := self._locate(target, depth=depth + 1)):
                     return ""  # a standard stream, or a circle
+        return place
+
+    def make_own(self, path: Any, dir_fd: int | None = None, *, keeps_content: bool = True) -> str:
+        """Replace the links on a path and that at its end, and return where it ends."""
+        self._detach(place := self._locate(path, dir_fd), keeps_content=keeps_content)
         return place
 
     def _detach(self, path: str, *, keeps_content: bool = True) -> None:
@@ -231,35 +221,13 @@ class FileAudit:
             elif original and (os.path.isfile(original) or not os.path.exists(original)):
                 os.unlink(path)
 
-    # -- files that are written in place -------------------------------------------------------------------------------
+    # -- the events ----------------------------------------------------------------------------------------------------
 
-    def _check(self, path: str) -> str:
-        """Raise PermissionError if a change would reach a file of the user's. Return the kind of a real path."""
-        kind = find_kind(self._places, path) if path else COMMON
-        if kind == COMMON or (is_within(path, self._root) if self._root else kind == OWN):
-            return COMMON
-        if kind == OWN:
+    def _check(self, path: str) -> None:
+        """Raise PermissionError if a change would get past a copied view to a file of the user's."""
+        if self._root and path and not is_within(path, self._root) and is_own(self._places, path):
             owner = "a trial" if self._trial else "a dry run"
             raise PermissionError(errno.EACCES, f"Permission denied, since {owner} has no copy of this path", path)
-        return kind
-
-    def _claim(self, path: str, *, is_model: bool) -> None:
-        """Notice that another trial has written the same file. That is an error unless it may be a cache."""
-        if os.path.isdir(path) or self._check(path) == COMMON:  # tempfile announces its folder
-            return
-        is_minor = "/." in path or "__pycache__" in path or path.endswith(".lock")
-        if not is_model and (is_minor or not self._is_new(CLAIMED, path)):
-            return
-        with contextlib.suppress(FileExistsError):
-            os.symlink(f"{self._trial} {path}", claim := name_claim(self._claims, path))
-        self._log(CLAIMED, path)
-        if (owner := os.readlink(claim).partition(" ")[0]) != self._trial:
-            advice = "Use a relative path, put {trial} into it, or allow that with --shared"
-            if is_model:
-                raise PermissionError(errno.EACCES, f"The trial {owner} writes {path} too. {advice}")
-            self._log(NOTE, f"Several trials have overwritten {path}. {advice}.")
-
-    # -- the events ----------------------------------------------------------------------------------------------------
 
     def _open(self, path: Any, _: str | None, flags: int) -> None:
         if not isinstance(path, str | bytes | os.PathLike):
@@ -268,14 +236,13 @@ class FileAudit:
             self._before_overwrite(path)
         elif flags & _WRITING_FLAGS:
             self._before_change(path)
-            if flags & os.O_APPEND and self._is_new(APPENDED, real := os.path.realpath(os.fsdecode(path))):
-                self._log(APPENDED, real.removeprefix(self._root), os.path.getsize(real) if os.path.isfile(real) else 0)
+            if flags & os.O_APPEND:
+                self._note(APPENDED, os.fsdecode(path))
         if not flags & (os.O_TRUNC | os.O_WRONLY):
             self._note_read(os.fsdecode(path))
 
     def _before_change(self, path: Any, dir_fd: int | None = None) -> None:
-        self._detach(place := self._locate(path, dir_fd))
-        self._check(place)
+        self._check(self.make_own(path, dir_fd))
 
     def _before_metadata(self, path: Any, *others: Any) -> None:
         self._before_change(path, others[-1])
@@ -283,21 +250,17 @@ class FileAudit:
             os.lstat(place)  # under `seccomp`, the call would not notice a missing file
 
     def _make_folder(self, path: Any, _: int, dir_fd: int) -> None:
-        self._detach(place := self._locate(path, dir_fd))
-        if not os.path.lexists(place):
+        if not os.path.lexists(place := self.make_own(path, dir_fd)):
             self._check(place)
 
-    def _before_removal(self, path: Any, dir_fd: int) -> None:
-        self._check(self._locate(path, dir_fd, follows=False))
+    def _before_overwrite(self, path: Any) -> None:
+        self._note_replaced(self.make_own(path, keeps_content=False))
 
-    def _before_overwrite(self, path: Any, is_model: bool = False) -> None:
-        self._detach(place := self._locate(path), keeps_content=False)
-        self._note_replaced(place, is_model=is_model)
-
-    def _note_replaced(self, place: str, *, is_model: bool = False) -> None:
-        self._claim(place, is_model=is_model)
-        if os.path.lexists(real := place.removeprefix(self._root)) and self._is_new(REPLACED, real):
-            self._log(REPLACED, real)
+    def _note_replaced(self, place: str) -> None:
+        if not os.path.isdir(place):  # tempfile announces its folder
+            self._check(place)
+        if place and os.path.lexists(real := place.removeprefix(self._root)):
+            self._note(REPLACED, real)
 
     def _move(self, source: Any, target: Any, source_fd: int, target_fd: int) -> None:
         self._detach(place := self._locate(source, source_fd, follows=False))
@@ -314,7 +277,7 @@ class FileAudit:
             parts = urllib.parse.urlsplit(name)
             name, query = urllib.parse.unquote(parts.path), parts.query
         for suffix in () if "mode=ro" in query else ("", "-wal", "-shm", "-journal"):
-            self._detach(self._locate(name + suffix))
+            self.make_own(name + suffix)
 
     def _scan(self, path: Any) -> None:
         """Let a folder be listed without links to others, into which `os.walk` and ``rglob`` would not descend."""
@@ -324,18 +287,6 @@ class FileAudit:
             if original and os.path.isdir(original) and not os.path.islink(original):
                 with contextlib.suppress(PermissionError):
                     self._detach(entry)
-
-
-def name_claim(claims: str, path: str) -> str:
-    """Return the link in the folder ``claims`` whose text is the trial that has written a path, and that path."""
-    import hashlib
-
-    return os.path.join(claims, hashlib.sha256(os.fsencode(path)).hexdigest()[:32])
-
-
-def _is_users(path: str) -> bool:
-    """Return whether a path lies in no installation."""
-    return not (path.startswith(_LIBRARIES) or "-packages" in path or "__pycache__" in path)
 
 
 def _allow_other_mounts(rename: Callable[..., None]) -> Callable[..., None]:

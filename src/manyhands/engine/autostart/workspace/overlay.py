@@ -7,6 +7,7 @@ below the view's root. The numbers are those of ``linux/sched.h`` and ``linux/mo
 import contextlib
 import os
 import re
+import stat
 import struct
 import subprocess
 import sys
@@ -15,15 +16,9 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from manyhands.engine.autostart.workspace.libc import call_libc, require_libc
-from manyhands.engine.autostart.workspace.paths import (
-    OWN,
-    find_existing,
-    find_kind,
-    is_within,
-    is_within_any,
-    iter_parents,
-    iter_parts_without,
-)
+from manyhands.engine.autostart.workspace.paths import find_existing, is_own, is_within, is_within_any, iter_parents
+from manyhands.engine.autostart.workspace.places import SHARED_MEMORY, iter_parts_without
+from manyhands.engine.autostart.workspace.snapshot import ProjectSnapshot, is_foreign
 from manyhands.engine.autostart.workspace.written import remove_tree
 
 #: With the value 0, workspaces are copies even where an overlay works.
@@ -52,17 +47,19 @@ def get_alias(name: str) -> str:
 class OverlayMounts:
     """Covers the own ``places``, and the ``seeds`` that a script is likely to write to, with few and large overlays.
 
-    The folder ``hidden`` appears empty. ``frozen`` files have a copy in the view.
+    The folder ``hidden`` appears empty.
     """
 
     def __init__(
-        self, places: Mapping[str, str], seeds: Iterable[str], *, current: str, hidden: str, frozen: Collection[str]
+        self, snapshot: ProjectSnapshot, places: Mapping[str, bool], seeds: Iterable[str], hidden: str
     ) -> None:
+        if any(places[x] and is_within(x, SHARED_MEMORY) and not os.path.isdir(x) for x in places):
+            places = {**places, SHARED_MEMORY: True}  # although semaphores and a loader's batches then lie on a disk
         self._places = places
-        self._current = current
+        self._current = current = snapshot.current
         self._hidden = hidden
-        own = [path for path, kind in places.items() if kind == OWN]
-        seeds = [x for x in {current, *own, *map(find_existing, seeds)} if find_kind(places, x) == OWN]
+        own = [path for path in places if places[path] and os.path.exists(path)]
+        seeds = [x for x in {current, *own, *map(find_existing, seeds)} if is_own(places, x)]
         # Without privileges, the kernel rejects an overlay that would uncover what lies under another mount.
         divided = {os.sep, *(parent for point in list_mounts() for parent in iter_parents(point))}
         tops = {self._climb(x, divided) for x in seeds if x not in divided}
@@ -72,22 +69,24 @@ class OverlayMounts:
         self.areas = [x for x in tops if tops.isdisjoint(iter_parents(x))]
         self._binds = [x for x in own if not is_within_any(x, self.areas)]
         holes = set(own) - single
-        for path in places.keys() - own:
+        for path in (x for x in places if not places[x]):
             self._binds += iter_parts_without(path, holes) if is_within_any(path, self.areas) else [path]
         self._binds += single
-        self.areas += single.intersection(frozen)
+        self.areas += single.intersection(snapshot.files)
         # The kernel cannot copy up another user's folder, so the view begins with those that lead to a seed.
         self._folders = {x if os.path.isdir(x) else os.path.dirname(x) for x in seeds if is_within_any(x, self.areas)}
 
     def _climb(self, path: str, divided: Collection[str]) -> str:
-        while (parent := os.path.dirname(path)) not in divided and find_kind(self._places, parent) == OWN:
+        while (parent := os.path.dirname(path)) not in divided and is_own(self._places, parent):
             path = parent
         return path
 
-    def build(self, root: str) -> None:
-        """Make the folders of a view."""
-        for folder in self._folders:
+    def build(self, root: str, masked: Collection[str] = ()) -> None:
+        """Make the folders of a view, in which the ``masked`` files are missing."""
+        for folder in {*self._folders, *map(os.path.dirname, masked)}:
             os.makedirs(root + folder, exist_ok=True)
+        for path in masked:
+            os.mknod(root + path, stat.S_IFCHR, 0)  # which marks a removed file
         if is_within_any(self._hidden, self.areas) and self._hidden not in self._binds:
             for folder in self._hidden, *(x for x in self._binds if is_within(x, self._hidden)):
                 os.makedirs(root + folder, exist_ok=True)
@@ -106,7 +105,7 @@ class OverlayMounts:
                 overlays.append(path)
             elif path in layers or (path in sources and (path not in before or is_within_any(path, overlays))):
                 require_libc("mount", sources.get(path, path), path, 0, _BIND | _RECURSIVE, 0)
-        writable = {point for point in list_mounts() if find_kind(self._places, point) != OWN}
+        writable = {point for point in list_mounts() if not is_own(self._places, point)}
         writable = {x for x in writable if next((before[y] for y in (x, *iter_parents(x)) if y in before), True)}
         _set_read_only(os.sep, True)
         for path in *writable, *overlays:
@@ -140,8 +139,7 @@ class OverlayMounts:
         """Return why views in a folder cannot be overlays, or nothing. It tries one in a child process."""
         if not is_within_any(self._current, self.areas):
             return "another disk is mounted inside the current folder"
-        status = os.stat(self._current)
-        if os.geteuid() and (status.st_uid, status.st_gid) != (os.geteuid(), os.getegid()):
+        if is_foreign(self._current):
             return "the current folder belongs to another user or group"
         probe = tempfile.mkdtemp(prefix=".probe-", dir=folder)
         try:
