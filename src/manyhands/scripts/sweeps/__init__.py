@@ -11,6 +11,7 @@ inputs       what a trial has read, and whether that has changed since
 hosts        deals trials to the runners of ``--hosts``, through the `spool` of each and its `remote_spool`
 slurm        leaves that to a job array
 metrics      the numbers that the user names, from the `readings` in a trial's output and files
+curves       the epochs of those numbers, by which two metrics are paired
 results      the rows of all trials, for the `summary`, the `ranking` and the `report`
 progress     a line for each trial that ends
 """

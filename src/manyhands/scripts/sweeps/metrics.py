@@ -3,7 +3,6 @@
 import dataclasses
 import glob
 import importlib.util
-import itertools
 import os
 import re
 from collections import Counter
@@ -12,8 +11,15 @@ from pathlib import Path
 
 from manyhands.engine.autostart.workspace.written import FILES
 from manyhands.errors import BadInput
+from manyhands.scripts.sweeps.curves import MetricCourse, count_readings, trace_course
 from manyhands.scripts.sweeps.folder import BEFORE, OUTPUT_FILE
-from manyhands.scripts.sweeps.readings import NUMBER, MetricReading, iter_file_readings, iter_output_readings
+from manyhands.scripts.sweeps.readings import (
+    NUMBER,
+    MetricReading,
+    iter_file_readings,
+    iter_output_readings,
+    list_headings,
+)
 from manyhands.scripts.sweeps.settings import Settings, fill_words
 
 #: What scripts print between a name and its value, also in tables and dictionaries.
@@ -24,13 +30,14 @@ _IN_FILE = re.compile(r"(?:([^=]+)=)?(.+?\.(?:jsonl?|[ct]sv)|.*?tfevents[^:]*|te
 #: A name and a regular expression. A column may have parentheses too, as in ``mAP50(B)``.
 _HAS_GROUP = re.compile(r"[^=]+=.*\([^)]*[\\\[+*.]")
 _ALL_EVENTS = "**/*tfevents*"
-#: The axis of a curve whose values state no epoch or step.
-COUNT = "value"
 
 
 @dataclasses.dataclass(frozen=True)
 class TrialMetric:
-    """The matches of a ``pattern`` in the output, or else the ``key`` in the last of the files that match ``file``."""
+    """The matches of a ``pattern`` in the output, or else the ``key`` in the last of the files that match ``file``.
+
+    The event files of one folder count as one, as in TensorBoard.
+    """
 
     name: str
     pattern: re.Pattern[str] | None = None
@@ -66,14 +73,15 @@ class TrialMetric:
         """Return the last value in a trial's folder; None if it has none."""
         return next(self._iter_readings(trial, settings or {}), None)
 
-    def read_curve(self, trial: Path, settings: Settings) -> list[MetricReading]:
-        """Return the last value of each epoch or step. Values that state none in rising order are counted instead."""
+    def read_course(self, trial: Path, settings: Settings) -> MetricCourse:
+        """Return all values in a trial's folder, and the last of each epoch or step."""
         readings = list(self._iter_readings(trial, settings))[::-1]
-        pairs = list(itertools.pairwise(readings))
-        is_rising = all(a.axis == b.axis and a.position <= b.position for a, b in pairs)
-        if is_rising and readings and readings[0].axis and (not pairs or readings[0].position < readings[-1].position):
-            return list({x.position: x for x in readings}.values())
-        return [x._replace(axis=COUNT, position=number) for number, x in enumerate(readings, 1)]
+        return trace_course(readings, lambda: list_headings(trial / OUTPUT_FILE) if self.pattern else ())
+
+    def read_curve(self, trial: Path, settings: Settings) -> list[MetricReading]:
+        """Return the values for a chart. They are counted if their epochs do not rise."""
+        points = self.read_course(trial, settings).points
+        return count_readings(points) if points and points[-1].stage else points
 
     def _iter_readings(self, trial: Path, settings: Settings) -> Iterator[MetricReading]:
         if self.pattern is not None:
@@ -83,13 +91,18 @@ class TrialMetric:
             [self.file.replace("{trial}", trial.name)], {n: glob.escape(x) for n, x in settings.items()}
         )
         names = glob.glob(pattern, root_dir=trial / FILES, recursive=True, include_hidden=True)
+        last = ""
         for name in sorted(names, key=_split_numbers, reverse=True):
+            if last and ("tfevents" not in os.path.basename(name) or os.path.dirname(name) != os.path.dirname(last)):
+                continue
             readings = iter_file_readings(trial / FILES / name, self.key, name)
             if (original := trial / BEFORE / name).exists():
-                readings = _leave_out(list(readings), Counter(map(repr, iter_file_readings(original, self.key, name))))
-            if last := next(readings, None):
-                yield from itertools.chain([last], readings)
-                return
+                readings = _leave_out(
+                    list(readings), Counter(map(_identify, iter_file_readings(original, self.key, name)))
+                )
+            for reading in readings:
+                last = name
+                yield reading
 
 
 def parse_metrics(texts: Sequence[str]) -> list[TrialMetric]:
@@ -104,13 +117,17 @@ def parse_metrics(texts: Sequence[str]) -> list[TrialMetric]:
 
 def _leave_out(readings: list[MetricReading], earlier: Counter[str]) -> Iterator[MetricReading]:
     """Return a file's readings without the user's ``earlier`` ones, if it still has all of those."""
-    if not earlier <= Counter(map(repr, readings)):
+    if not earlier <= Counter(map(_identify, readings)):
         return iter(readings)
     own = []
     for reading in reversed(readings):
-        earlier[repr(reading)] -= 1
-        own += [reading] * (earlier[repr(reading)] < 0)
+        earlier[_identify(reading)] -= 1
+        own += [reading] * (earlier[_identify(reading)] < 0)
     return reversed(own)
+
+
+def _identify(reading: MetricReading) -> str:
+    return f"{reading.value} {reading.axis} {reading.position}"
 
 
 def _split_numbers(name: str) -> list[str | int]:

@@ -11,7 +11,7 @@ import math
 import os
 import re
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,10 +20,12 @@ from manyhands._internal import files
 _DIGITS = r"0,\d+|(?:[1-9]\d{0,2}(?:,\d{3})+(?!\d)|\d+)(?:\.\d*)?|\.\d+"
 NUMBER = rf"[-+]?(?:(?:{_DIGITS})(?:e[-+]?\d+)?|nan\b|inf(?:inity)?\b)"
 #: The names under which scripts count their progress, the preferred one first.
-_AXES = "epoch", "step", "global_step", "iteration", "iter"
-_POSITION = re.compile(rf"""(?i)\b({"|".join(_AXES)})[\s"':=\[#]*(\d+(?:\.\d+)?)""")
+AXES = "epoch", "step", "global_step", "iteration", "iter"
+_POSITION = re.compile(rf"""(?i)(?<!best )(?<!per )\b({"|".join(AXES)})[\s"':=\[#]*(\d+(?:\.\d+)?)""")
 _ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 _BLOCK_B = 2**18
+#: The formats of TensorFlow's dtypes float32, float64, int32, int64 and float16.
+_FORMATS_BY_DTYPE = {1: "<f", 2: "<d", 3: "<i", 9: "<q", 19: "<e"}
 
 
 class MetricReading(NamedTuple):
@@ -33,6 +35,21 @@ class MetricReading(NamedTuple):
     source: str
     axis: str = ""
     position: float = 0.0
+    #: Where it stands. The values of one line, row or entry have the same. The output has no ``file``.
+    file: str = ""
+    place: tuple[int, ...] = ()
+    #: The words before it in its line, which tell one ``print`` from another.
+    wording: str = ""
+    #: How often the epochs have begun anew before it.
+    stage: int = 0
+
+
+class EpochHeading(NamedTuple):
+    """The first of the lines that name an epoch, and the words before that."""
+
+    place: tuple[int, ...]
+    epoch: float
+    wording: str
 
 
 def is_metric_file(path: str) -> bool:
@@ -42,24 +59,43 @@ def is_metric_file(path: str) -> bool:
 
 def iter_output_readings(path: Path, pattern: re.Pattern[str]) -> Iterator[MetricReading]:
     """Yield the last match in each line."""
-    for line in iter_lines_backward(path):
-        if found := pattern.findall(line):
-            stated = {name.lower(): number for name, number in _POSITION.findall(line)}
-            yield MetricReading(_convert(found[-1]), line.strip(), *_locate(stated))
+    for number, line in enumerate(iter_lines_backward(path)):
+        if found := list(pattern.finditer(line)):
+            stated = {name.lower(): position for name, position in reversed(_POSITION.findall(line))}
+            value, wording = _convert(found[-1][1]), _keep_words(line[: found[-1].start()])
+            yield MetricReading(value, line.strip(), *_locate(stated), place=(-number,), wording=wording)
+
+
+def list_headings(path: Path) -> list[EpochHeading]:
+    """Return the lines of the output at which another epoch is named, from the first."""
+    headings: list[EpochHeading] = []
+    for number, line in enumerate(iter_lines_backward(path)):
+        if "epoch" in line.lower() and (found := [x for x in _POSITION.finditer(line) if x[1].lower() == "epoch"]):
+            if headings and headings[-1].epoch == float(found[0][2]):
+                headings.pop()
+            headings.append(EpochHeading((-number,), float(found[0][2]), _keep_words(line[: found[0].start()])))
+    return headings[::-1]
+
+
+def _keep_words(text: str) -> str:
+    return " ".join(re.findall(r"(?i)\b(?!nan\b|inf\b)[^\W\d]{2,}", text))
 
 
 def iter_file_readings(path: Path, key: str, source: str) -> Iterator[MetricReading]:
     """Yield the values of a key, a column or a tag, until the file turns out to be damaged."""
     with contextlib.suppress(OSError, ValueError, RecursionError, csv.Error):
         if path.suffix in (".csv", ".tsv"):
-            for row in _read_rows(path):
+            for number, row in enumerate(_read_rows(path)):
                 if (cell := (row.get(key) or "").strip()) not in ("", key):  # loggers skip cells, and repeat the header
-                    yield MetricReading(_convert(cell), source, *_locate(row))
+                    yield MetricReading(_convert(cell), source, *_locate(row), file=source, place=(-number,))
         elif path.suffix in (".json", ".jsonl"):
-            for text in iter_lines_backward(path) if path.suffix == ".jsonl" else [files.read(path)]:
-                yield from _look_up(json.loads(text), key, MetricReading(math.nan, source))
+            for number, text in enumerate(iter_lines_backward(path) if path.suffix == ".jsonl" else [files.read(path)]):
+                yield from _look_up(
+                    json.loads(text), key, MetricReading(math.nan, source, file=source, place=(-number,))
+                )
         else:
-            yield from (MetricReading(value, source, "step", step) for step, value in _read_events(path, key)[::-1])
+            for number, (step, value) in enumerate(_read_events(path, key)[::-1]):
+                yield MetricReading(value, source, "step", step, file=f"{source}:{key}", place=(-number,))
 
 
 def _convert(value: Any) -> float:
@@ -70,7 +106,7 @@ def _convert(value: Any) -> float:
 
 
 def _locate(values: Mapping[str, Any]) -> tuple[str, float]:
-    found = ((axis, _convert(values.get(axis, values.get(axis.title())))) for axis in _AXES)
+    found = ((axis, _convert(values.get(axis, values.get(axis.title())))) for axis in AXES)
     return next(((axis, position) for axis, position in found if math.isfinite(position)), ("", 0.0))
 
 
@@ -84,10 +120,10 @@ def _read_rows(path: Path) -> Iterator[dict[str, str]]:
 
 
 def _look_up(document: Any, key: str, around: MetricReading) -> Iterator[MetricReading]:
-    """Follow a key with dots, through all entries of a list."""
+    """Follow a key with dots, through all entries of a list. Lists of one length count as columns of a table."""
     if isinstance(document, list):
-        for entry in reversed(document):
-            yield from _look_up(entry, key, around)
+        for number, entry in enumerate(reversed(document)):
+            yield from _look_up(entry, key, around._replace(place=(*around.place, len(document), -number)))
     elif isinstance(document, dict):
         axis, position = _locate({name: x for name, x in document.items() if isinstance(x, int | float)})
         for name, inner in document.items():
@@ -109,15 +145,20 @@ def _read_events(path: Path, tag: str) -> list[tuple[int, float]]:
         while len(head := file.read(12)) == 12 and (size_B := struct.unpack("<Q4x", head)[0]) < 2**31:
             if name in (record := file.read(size_B + 4)[:size_B]):
                 event = Event.FromString(record)
-                for entry in (x for x in event.summary.value if x.tag == tag):
-                    stored = entry.tensor.tensor_content  # as TensorFlow writes a scalar
-                    numbers = [
-                        *entry.tensor.float_val,
-                        *entry.tensor.double_val,
-                        *(struct.unpack("<f", stored) if stored else ()),
-                    ]
-                    points.append((event.step, numbers[0] if numbers else entry.simple_value))
+                points += [(event.step, x) for entry in event.summary.value if entry.tag == tag for x in _unpack(entry)]
     return points
+
+
+def _unpack(entry: Any) -> Sequence[float]:
+    """Return the number of a scalar; none for a histogram, an image or a text, which may have the same tag."""
+    if entry.WhichOneof("value") == "simple_value":
+        return [entry.simple_value]
+    tensor = entry.tensor
+    if tensor.dtype not in _FORMATS_BY_DTYPE or any(dim.size != 1 for dim in tensor.tensor_shape.dim):
+        return ()
+    if tensor.tensor_content:  # as TensorFlow writes it
+        return struct.unpack(_FORMATS_BY_DTYPE[tensor.dtype], tensor.tensor_content)
+    return [*tensor.float_val, *tensor.double_val, *tensor.int_val, *tensor.int64_val]
 
 
 def iter_lines_backward(path: Path) -> Iterator[str]:

@@ -46,21 +46,23 @@ class SweepReport:
         self._ranking = SweepRanking(sweep, results.names, self._rows)
         self._compared = [name for name in results.names if name not in sweep.mean_over]
         if sweep.objective:
-            results.rows = self._rows = sorted(self._rows, key=lambda x: self._ranking.rank(x.values[sweep.objective]))
+            results.rows = self._rows = sorted(
+                self._rows, key=lambda x: (not x.is_comparable, self._ranking.rank(x.values[sweep.objective]))
+            )
         self._done = [row for row in self._rows if row.record.status == "done"]
         self._summary = self._summarize(self._compared, [row for x in self._ranking.settings for row in x.rows])
 
     def _summarize(self, names: Sequence[str], rows: Sequence[TrialRow]) -> SweepSummary:
         summary = SweepSummary(names, [metric.name for metric in self._results.metrics])
         for row in rows:
-            summary.add(row.record.settings, [*row.values.values(), row.record.seconds] * (row.record.status == "done"))
+            summary.add(row.record.settings, [*row.values.values(), row.record.seconds] * row.counts)
         return summary
 
     def write(self, *, with_data: bool = False) -> Document:
         """Write ``results.csv``, ``summary.csv``, ``results.json`` and ``report.html``; return the terminal's text."""
         # Without an objective the files keep the order of the command line, on which programs may rely.
         stored = self._summary if self._sweep.objective else self._summarize(self._compared, self._results.rows)
-        self._results.write(stored if self._sweep.mean_over else None, self._ranking.as_dict())
+        self._results.write(stored if self._sweep.mean_over else None, self._ranking.as_dict(), self._ranking.explain())
         self._write_page()
         blocks: list[Element] = [*self._ranking.explain(), *[""] * bool(self._sweep.objective)]
         blocks += [x for table in self._format_tables(MAX_TERMINAL_ROWS) for x in (table, "")]
@@ -111,11 +113,14 @@ class SweepReport:
                 "the script insists on its own, add --at-once 1."
             )
         findings += list(dict.fromkeys(note for row in self._rows for note in row.record.notes))[:MAX_FINDINGS]
+        remarks = Counter(remark for row in self._rows for remark in row.remarks)
+        findings += [f"In {format_count(count, 'trial')}, {remark}" for remark, count in remarks.items()]
         if changes := [row.change for row in self._done if row.change is not None]:
             names = f" ({format_names(filter(None, changes))})" * any(changes)
+            left_out = ", so the means and the verdict leave them out" * any(not x.is_comparable for x in self._done)
             findings.append(
                 f"The code or its configuration has changed{names}: {format_count(len(changes), 'trial')} ran before "
-                "that, and the tables include them. Add --again to run the outdated trials anew."
+                f"that{left_out}. Add --again to run the outdated trials anew."
             )
         if len({row.record.threads for row in self._done}) > 1:
             findings.append("The trials ran with different numbers of threads, which changes their rounding.")
@@ -149,7 +154,7 @@ class SweepReport:
             format_settings(ranked.settings): [
                 metric.read_curve(self._folder.trials / row.name, row.record.settings)
                 for row in ranked.rows[:MAX_CURVE_TRIALS]
-                if row.record.status == "done"
+                if row.counts
             ]
             for ranked in self._ranking.settings[:MAX_CHART_SERIES]
         }

@@ -14,9 +14,10 @@ from manyhands._internal import files
 from manyhands._internal.records import format_json
 from manyhands._internal.reports.csv import format_csv
 from manyhands.errors import shorten
+from manyhands.scripts.sweeps.curves import UnpairedMetric, find_paired
 from manyhands.scripts.sweeps.folder import OUTPUT_FILE, SweepFolder, TrialRecord, read_record
 from manyhands.scripts.sweeps.inputs import CodeVersion
-from manyhands.scripts.sweeps.metrics import COUNT, parse_metrics
+from manyhands.scripts.sweeps.metrics import TrialMetric, parse_metrics
 from manyhands.scripts.sweeps.readings import MetricReading, iter_lines_backward
 from manyhands.scripts.sweeps.settings import name_trial
 from manyhands.scripts.sweeps.summary import SweepSummary, to_number
@@ -43,6 +44,15 @@ class TrialRow:
     best: MetricReading | None = None
     #: As `CodeVersion.find_change` returns it.
     change: str | None = None
+    #: For each metric that has no value from the best epoch, what it has instead, and why.
+    remarks: tuple[str, ...] = ()
+    #: False for an outdated trial beside trials of another version.
+    is_comparable: bool = True
+
+    @property
+    def counts(self) -> bool:
+        """Whether its values enter means and verdicts."""
+        return self.is_comparable and self.record.status == "done"
 
 
 class SweepResults:
@@ -57,6 +67,8 @@ class SweepResults:
         self.sources: dict[str, str] = {}
         #: The files other than code that the first trial has read.
         self.first_inputs: list[str] = []
+        self._outdated_inputs: dict[str, str] = {}
+        self._has_several_versions = False
         self.rows = [self._read(dataclasses.replace(folder.get_record(x), settings=x)) for x in sweep.grid]
         self.is_complete = all(row.record.status == "done" for row in self.rows)
         others = sorted(set(os.listdir(folder.trials)) - {row.name for row in self.rows})
@@ -67,6 +79,7 @@ class SweepResults:
             row.record = dataclasses.replace(
                 row.record, settings={x: row.record.settings.get(x, "") for x in self.names}
             )
+            row.is_comparable = row.change is None or not self._has_several_versions
         if len(self.rows) > sweep.grid.size:
             self.rows = self.sort_by_settings()
 
@@ -77,19 +90,40 @@ class SweepResults:
         readings = {x.name: x.read(trial, record.settings) if record.status == "done" else None for x in self.metrics}
         if record.status == "done":
             row.change = self._version.find_change(record)
+            known, inputs = self._outdated_inputs, {"": record.checksum.partition("-")[0], **record.inputs}
+            if row.change is None or any(known.setdefault(name, x) != x for name, x in inputs.items()):
+                self._has_several_versions = True
             self.first_inputs = self.first_inputs or [x for x in record.inputs if not x.endswith((".py", ".sh"))]
         for objective in (x for x in self.metrics if x.name == self._sweep.objective and readings[x.name]):
-            curve = objective.read_curve(trial, record.settings)
-            if len(curve) > 1 and (finite := [x for x in curve if math.isfinite(x.value)]):
-                row.best = (max if self._sweep.is_maximized else min)(finite, key=lambda x: x.value)
-                for metric in self.metrics if self._sweep.at_best_epoch else ():
-                    own = curve if metric is objective else metric.read_curve(trial, record.settings)
-                    readings[metric.name] = _find_aligned(own, curve, row.best)
+            readings |= self._read_best(row, objective)
         for name, reading in readings.items():
             row.values[name] = None if reading is None else reading.value
             if reading is not None:
                 self.sources.setdefault(name, reading.source)
         return row
+
+    def _read_best(self, row: TrialRow, objective: TrialMetric) -> dict[str, MetricReading | None]:
+        """Note a trial's best epoch. Return the readings at that, if the user has asked for them."""
+        trial, settings = self._folder.trials / row.name, row.record.settings
+        course = objective.read_course(trial, settings)
+        finite = [x for x in course.points if math.isfinite(x.value)]
+        best = (max if self._sweep.is_maximized else min)(finite, key=lambda x: x.value, default=None)
+        row.best = best if len(course.points) > 1 else None
+        if best is None or not self._sweep.at_best_epoch:
+            return {}
+        readings: dict[str, MetricReading | None] = {objective.name: best}
+        for metric in self.metrics:
+            if metric is objective or not (own := metric.read_course(trial, settings)).points:
+                continue
+            try:
+                readings[metric.name] = found = find_paired(own, course, best)
+            except UnpairedMetric as reason:
+                readings[metric.name] = None
+                row.remarks += (f"{metric.name} is left empty at the best {objective.name}: {reason}.",)
+            else:
+                if row.best and len(own.readings) == 1 and found.axis != best.axis:
+                    row.remarks += (f"{metric.name} has a single value, which need not be that of the best epoch.",)
+        return readings
 
     def sort_by_settings(self) -> list[TrialRow]:
         """Return the rows with numbers in rising order, and other values in the order in which they were given."""
@@ -101,7 +135,7 @@ class SweepResults:
             ranks[name] = {value: rank for rank, value in enumerate(values)}
         return sorted(self.rows, key=lambda row: [ranks[name][x] for name, x in row.record.settings.items()])
 
-    def write(self, summary: SweepSummary | None, best: Mapping[str, Any] | None) -> None:
+    def write(self, summary: SweepSummary | None, best: Mapping[str, Any] | None, verdict: Sequence[str]) -> None:
         """Write ``results.csv``, ``results.json`` and, if there are means, ``summary.csv``."""
         path, metrics, objective = self._folder.path, [x.name for x in self.metrics], self._sweep.objective
         extra = [f"best_{objective}", "best_at"] * bool(objective)
@@ -114,7 +148,7 @@ class SweepResults:
                 table.write(format_csv([*cells, *(vars(row.record)[name] for name in _FIELDS)], ()))
         with files.open_atomic(path / "results.json") as document:
             document.write(f'{{"command": {json.dumps(self._sweep.words)}, "folder": {json.dumps(str(path))}')
-            document.write(f',\n"best": {format_json(best)}' if best else "")
+            document.write(f',\n"best": {format_json(best)},\n"verdict": {json.dumps(verdict)}' * bool(objective))
             _write_list(document, "trials", map(_describe, self.rows))
             _write_list(document, "summary", summary.iter_rows() if summary else ())
             document.write("}\n")
@@ -133,21 +167,11 @@ class SweepResults:
                 table.write(format_csv(_make_distinct(summary.names, {"metric": ["trials", *parts]}), rows))
 
 
-def _find_aligned(
-    own: Sequence[MetricReading], objective: list[MetricReading], best: MetricReading
-) -> MetricReading | None:
-    """Return a metric's value where the curve of the objective is at its ``best``, or its only value."""
-    if len(own) == 1:
-        return own[0]
-    if own and own[0].axis == best.axis != COUNT:
-        return next((x for x in own if x.position == best.position), None)
-    return own[objective.index(best)] if len(own) == len(objective) else None
-
-
 def _describe(row: TrialRow) -> dict[str, Any]:
     fields = {name: x for name, x in vars(row.record).items() if name not in ("inputs", "is_remote")}
     best = {"best": {"value": row.best.value, "axis": row.best.axis, "at": row.best.position}} if row.best else {}
-    return {"trial": row.name, **fields, "is_outdated": row.change is not None, "metrics": row.values, **best}
+    metrics = {"metrics": row.values, **best} | ({"remarks": row.remarks} if row.remarks else {})
+    return {"trial": row.name, **fields, "is_outdated": row.change is not None, **metrics}
 
 
 def _make_distinct(first: Sequence[str], groups: Mapping[str, Sequence[str]]) -> list[str]:

@@ -10,7 +10,7 @@ from typing import Any
 from manyhands._internal.reports.document import Chart, Point, Series
 from manyhands._internal.reports.formatting import MISSING_VALUE, format_number
 from manyhands._internal.reports.table import Table
-from manyhands.scripts.sweeps.metrics import COUNT
+from manyhands.scripts.sweeps.curves import COUNT
 from manyhands.scripts.sweeps.readings import MetricReading
 from manyhands.scripts.sweeps.settings import Settings, format_settings
 
