@@ -4,8 +4,10 @@ import re
 import shlex
 
 import numpy as np
+import pyarrow as pa
 import pytest
 import torch
+from pyarrow import parquet
 
 import manyhands as mh
 from manyhands.cli import main
@@ -113,3 +115,48 @@ def test_a_column_that_one_value_has_filled_is_named(tmp_path, capsys, value, no
 
     assert main(["apply", str(tmp_path / "run"), str(write(tmp_path / "b.csv", amount=[value] * COUNT, b=C))]) == 0
     assert re.search(note, capsys.readouterr().err)
+
+
+@pytest.mark.parametrize("form", ["About {}", "OVER {}", "Ca. {}", "USD {}", "{}/month"])
+def test_a_few_estimates_do_not_drop_a_column_of_numbers(tmp_path, form):
+    incomes = [form.format(50_000 + i) if i % 50 == 7 else 50_000 + 3 * i for i in range(COUNT)]
+    table = write(tmp_path / "a.csv", a=A, income=incomes, label=LABELS)
+
+    with pytest.raises(BadInput, match=form.format(50_007)):
+        load(table)
+    assert load(table, ", bad_cells='missing'").inputs == (3,)
+    assert load(table, ", version=4").inputs == (1,)
+
+
+@pytest.mark.parametrize(("form", "every", "is_named"), [("C{}", 50, True), ("PC {}", 4, False)])
+def test_codes_among_numbers_leave_a_column_out(tmp_path, form, every, is_named):
+    tickets = [form.format(50_000 + i) if i % every == 3 else 50_000 + i for i in range(COUNT)]
+    splits = load(write(tmp_path / "a.csv", a=A, ticket=tickets, label=LABELS))
+
+    assert splits.inputs == (1,)
+    assert any("ticket counts as codes because of C50003" in note for note in splits.notes) == is_named
+
+
+def test_no_class_is_advised_for_the_missing_target_of_a_regression(tmp_path):
+    notes = " ".join(load(write(tmp_path / "a.csv", a=A, target=spoil(B, 5, "#N/A"))).notes)
+
+    assert "skipped for lack of a target: line 7" in notes
+    assert "categorical" not in notes
+
+
+def test_paths_of_images_get_advice(tmp_path):
+    splits = load(write(tmp_path / "a.csv", file=[f"shots/{i}.JPG" for i in range(COUNT)], a=A, label=LABELS))
+
+    assert splits.inputs == (1,)
+    assert "give the folder as --data" in splits.differences[0]
+
+
+@pytest.mark.parametrize("log", ["metadata/1.metadata.json", ".hoodie/hoodie.properties"])
+def test_a_table_whose_log_is_not_read_is_rejected(tmp_path, log):
+    (tmp_path / log).parent.mkdir()
+    (tmp_path / log).touch()
+    parquet.write_table(pa.table({"a": A, "label": LABELS}), tmp_path / "part.parquet")
+
+    with pytest.raises(BadInput, match="deleted or replaced would count"):
+        load(tmp_path)
+    assert load(tmp_path, ", version=4").inputs == (1,)

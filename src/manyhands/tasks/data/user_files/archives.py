@@ -16,13 +16,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from manyhands._internal.number_checks import IGNORED_LABEL, check_memory
+from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands.tasks.data.dataset import Dataset, Splits
 from manyhands.tasks.data.pixels import ByteImages
 from manyhands.tasks.data.user_files import split
 from manyhands.tasks.data.user_files.classes import get_known_classes, keep_known_classes
 from manyhands.tasks.data.user_files.hashes import Hashes, SampleFields, hash_texts, place_hashes
 from manyhands.tasks.data.user_files.images import build_image_sets
+from manyhands.tasks.data.user_files.limits import check_content
 from manyhands.tasks.data.user_files.options import (
     MAX_INTEGER_CLASSES,
     FileOptions,
@@ -44,7 +45,7 @@ def _read_arrays(path: Path, choose: Callable[[list[str]], Sequence[Sequence[str
     """Return the groups of arrays that are chosen from the archive's names."""
     try:
         with zipfile.ZipFile(path) as archive:
-            check_memory(f"data {path}: its arrays", 2 * sum(i.file_size for i in archive.infolist()), "Use fewer.")
+            check_content(f"data {path}: its arrays", 2 * sum(i.file_size for i in archive.infolist()), "Use fewer.")
         with np.load(path, allow_pickle=False) as arrays:
             return [{name: arrays[name] for name in pair} for pair in choose(arrays.files)]
     except (ValueError, EOFError, zipfile.BadZipFile, zlib.error) as e:
@@ -125,6 +126,10 @@ def load_archive(path: Path, options: FileOptions, known: Mapping[str, Any]) -> 
     _check_arrays(parts)
     if len(parts) > 1 and options.test_fraction is not None:
         raise UnreadableFile(f"test_fraction does not apply, as the test set is {format_names(parts[1])}.")
+    if _as_images(next(iter(parts[0].values()))) is None:  # those stay bytes
+        check_content(
+            f"data {path}: its numbers", 8 * sum(x.size for part in parts for x in part.values()), "Use fewer."
+        )
     inputs, target = (np.concatenate(arrays) for arrays in zip(*(part.values() for part in parts), strict=True))
     notes = [f"arrays: {', '.join(f'{name} {a.dtype} {a.shape}' for part in parts for name, a in part.items())}"]
     description: dict[str, Any] = {"arrays": [list(part) for part in parts]}

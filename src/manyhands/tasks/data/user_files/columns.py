@@ -27,6 +27,7 @@ from manyhands.tasks.data.user_files.raw_table import Cells, TextColumn, find_sp
 MAX_CATEGORIES = 100
 #: A trend keeps its scale while its range grows by up to this factor. Larger inputs would upset the training.
 _MAX_GROWTH = 5
+_IMAGE_PATH = re.compile(r"(?i)\.(?:png|jpe?g|bmp|gif|tiff?|webp)$")
 _INDEX_NAME = re.compile(r"unnamed:?\d+|index(level\d+)?|idx|row(names?|number)?|no|nr|#")
 
 #: How one column, or one part of a date, is encoded: an item of ``inputs`` in ``data.json``.
@@ -57,6 +58,21 @@ def _find_reason_to_omit(name: str, cells: Cells) -> str | None:
     if len(distinct) > max(MAX_RARE_WORDS, sum(distinct.values()) // 2) or len(distinct) == len(cells) > 4:
         return "identifiers or free text"
     return None
+
+
+def _explain_omission(found: InputCandidates, name: str, cells: TextColumn) -> None:
+    """Tell the user if a column of texts that is left out was probably meant as an input."""
+    words = [cell for cell in cells.words.values if not is_missing(cell)]
+    if words and all(map(_IMAGE_PATH.search, words)):
+        found.omitted[name] = "paths of images"
+        found.warnings.append(
+            f"column {name} names images, which a table's model does not see. To train on them, put those of each "
+            "class into a subfolder, and give the folder as --data"
+        )
+    elif not ID_NAME.fullmatch(name) and 0 < 10 * len(odd := [x for x in words if not x.isdigit()]) < len(words):
+        found.notes.append(
+            f"column {name} counts as codes because of {format_names(odd, 3)}. If it holds amounts, correct those cells"
+        )
 
 
 def _is_row_number(cells: Cells) -> bool:
@@ -94,6 +110,8 @@ def list_candidates(
             reason = _find_reason_to_omit(name, cells)
             if reason or (len(columns) > 1 and _is_row_number(cells)):
                 found.omitted[name] = reason or "row numbers"
+                if isinstance(cells, TextColumn):
+                    _explain_omission(found, name, cells)
                 continue
         entry: InputEntry = {"name": name}
         is_numeric = isinstance(cells, np.ndarray)

@@ -7,11 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from manyhands._internal.files import detect_unicode_encoding
-from manyhands._internal.number_checks import check_memory
 from manyhands.tasks.data.user_files.options import UnreadableFile, format_option_hint
 
-#: Memory for each byte of a file while it is parsed, as Python's strings or as int64 tokens.
-MEMORY_PER_BYTE = 10
 #: The characters in each block of a file that is read in blocks, before the rest of a line or of a quoted cell.
 BLOCK_CHARACTERS = 2**20
 _MAX_QUOTED_LINES = 1000
@@ -21,7 +18,6 @@ _BINARY_FORMATS |= {b"\x1f\x8b": "compressed with gzip", b"PAR1": "a Parquet fil
 
 def read_text(path: Path, encoding: str | None) -> tuple[str, list[str], str | None]:
     """Return a file's text with every line end as a newline, notes, and the encoding if it was named or guessed."""
-    check_memory(f"data {path}: its values", path.stat().st_size * MEMORY_PER_BYTE, "Use a part of the file.")
     return _decode(path.read_bytes(), encoding)
 
 

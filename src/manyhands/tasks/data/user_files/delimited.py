@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 import pyarrow.csv
 from numpy.typing import NDArray
 
+from manyhands.tasks.data.user_files.limits import MAX_COLUMNS, check_columns
 from manyhands.tasks.data.user_files.options import UnreadableFile
 from manyhands.tasks.data.user_files.raw_table import iter_bytes
 
@@ -41,12 +42,16 @@ class CellGrid:
 
     def __init__(self, data: bytes, separator: str, *, usual_width: int, has_quotes: bool) -> None:
         self._dialect = {"delimiter": separator, "quote_char": has_quotes and '"', "newlines_in_values": has_quotes}
+        check_columns(usual_width)
         usual, others = self._parse(data, usual_width)
         self.widths = np.full(len(usual) + len(others), usual_width)
         texts: dict[int, list[str]] = {}
         for row in others:
             self.widths[row.number - 1] = row.actual_columns
             texts.setdefault(row.actual_columns, []).append(row.text + "\n")
+        check_columns(max(texts, default=0))
+        if sum(texts) > 3 * MAX_COLUMNS:
+            raise UnreadableFile(f"it is no table: its rows have {len(texts):,} different numbers of cells.")
         tables = [usual, *(self._parse("".join(rows).encode(), width)[0] for width, rows in texts.items())]
         self._places = np.empty_like(self.widths)  # of each row in the table of its width
         heights = np.ones_like(self.widths)

@@ -22,6 +22,10 @@ MAX_RARE_WORDS = 20
 MIN_CODES = 3
 #: Such as C536379, A/5 21171, 85123A or 12345-6789; neither ``about 5000`` nor ``5000 EUR``.
 _CODE = re.compile(r"[A-Z].*\d{3}.*|\d{4,}(?:[A-Z]|[-/]\w).*")
+#: A word makes such a cell an amount, as in ``About 5000`` or ``1200/month``.
+_WORD = re.compile(r"[a-z]{2}|[A-Z][a-z]\b")
+#: So does a space, as in ``USD 5000``, unless this share of the column is odd, as among tickets such as ``PC 17599``.
+_MIN_SPACED_SHARE = 0.05
 _RANGE = re.compile(r"([1-9]\d*)-([1-9]\d*)")
 #: Letters that may stand for thousands, millions and so on.
 _MULTIPLES = frozenset("KMBGT")
@@ -216,9 +220,11 @@ def _are_places(units: Counter[str]) -> bool:
 def _are_labels(name: str, counts: Mapping[str, int], odd: Sequence[str], version: int) -> bool:
     """Return whether the ``odd`` cells among numbers make a column one of codes or categories, such as 1, 2 and 3+."""
     is_few = len(counts) <= MAX_RARE_WORDS and all(counts[cell] > 1 for cell in odd)
-    has_codes = (
-        sum(_CODE.fullmatch(cell) is not None and (version < 4 or not _is_range(cell)) for cell in odd) >= MIN_CODES
-    )
+    codes = [cell for cell in odd if _CODE.fullmatch(cell) and (version < 4 or not _is_range(cell))]
+    if version >= 5:
+        are_rare = sum(counts[cell] for cell in odd) < _MIN_SPACED_SHARE * sum(counts.values())
+        codes = [cell for cell in codes if not _WORD.search(cell) and not (are_rare and " " in cell)]
+    has_codes = len(codes) >= MIN_CODES
     return bool(ID_NAME.fullmatch(name)) or is_few or (has_codes and all(map(str.isdigit, counts.keys() - set(odd))))
 
 

@@ -35,7 +35,8 @@ _OPTIONS_BY_KIND = {
 #: numbers, ignored a record's ``label``, fitted the encoding of an export anew, and split by the number of samples.
 #: Version 2 put copies on both sides of the split, read fewer forms of dates, and ignored merged cells and Delta's log.
 #: Version 3 split by the order of the columns, took ranges such as 1200-1400 for codes, and did not center pixels.
-VERSION = 4
+#: Version 4 took estimates such as "About 5000" for codes, read all files of Iceberg and Hudi, and cut no long line.
+VERSION = 5
 _HINT = re.compile(r"--data \"file\('PATH', (.*?)\)\"")
 
 

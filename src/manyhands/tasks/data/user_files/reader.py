@@ -33,6 +33,7 @@ from manyhands.tasks.data.user_files.known import (
     list_refitted,
     without_split,
 )
+from manyhands.tasks.data.user_files.limits import check_file
 from manyhands.tasks.data.user_files.options import VERSION, FileOptions, UnreadableFile, complete_hints, format_names
 from manyhands.tasks.data.user_files.spec import FILE_SPEC, get_file_kind, iter_parquet_files, parse_file_spec
 from manyhands.tasks.data.user_files.split import get_targets
@@ -158,6 +159,8 @@ def name_file(path: object, given: Mapping[str, Any] | None = None) -> Iterator[
         yield
     except (UnreadableFile, UnicodeDecodeError) as e:
         raise BadInput(f"data {path}: {complete_hints(str(e), path, given or {})}") from None
+    except MemoryError:
+        raise BadInput(f"data {path}: its values do not fit into memory. Use a part of the file.") from None
     except OSError as e:
         raise BadInput(f"data {e.filename or path} cannot be read: {e.strerror or e}.") from None
 
@@ -183,6 +186,7 @@ def _find_kind(path: Path, options: FileOptions, known: Mapping[str, Any]) -> st
 def _load(path: Path, kind: str, options: FileOptions, known: Mapping[str, Any]) -> Splits:
     options = inherit_options(options, known)
     with name_file(path, options.get_given()):
+        check_file(path)  # before its digest, which reads all of it
         with ThreadPoolExecutor(1) as pool:
             hashing = pool.submit(_compute_digest, path)
             splits: Splits = _LOADERS.load(kind)(path, options, known)
@@ -271,6 +275,7 @@ def check_same_file(run: Path, splits: Splits, stored: Path | None = None) -> No
 def record_digest(study: Path, path: Path, *, must_match: bool) -> None:
     """Keep the digest of a study's data in its folder; with ``must_match``, reject data that has changed."""
     with contextlib.suppress(OSError):  # its runs report a file that cannot be read
+        check_file(path)
         saved, digest = read_description(study), _compute_digest(path)
         if must_match and saved is not None and saved["path"] == str(path) and saved["sha256"] != digest:
             raise BadInput(

@@ -15,13 +15,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands._internal.number_checks import check_memory
 from manyhands.tasks.data.sequences import RaggedRows
 from manyhands.tasks.data.user_files import dates
 from manyhands.tasks.data.user_files.cells import MISSING_AMONG_NUMBERS
 from manyhands.tasks.data.user_files.columns import InputEntry
 from manyhands.tasks.data.user_files.delimited import NO_SEPARATOR
 from manyhands.tasks.data.user_files.hashes import SampleFields, hash_texts
+from manyhands.tasks.data.user_files.limits import check_content
 from manyhands.tasks.data.user_files.numbers import blank_unreadable_numbers, parse_columns
 from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, as_list
 from manyhands.tasks.data.user_files.pretrained import tokenize_texts
@@ -240,7 +240,7 @@ def _compute_features(
     columns: Mapping[str, Any], inputs: Sequence[InputEntry], rows: NDArray[np.intp]
 ) -> NDArray[np.float32]:
     *starts, width = itertools.accumulate(map(count_features, inputs), initial=0)
-    check_memory("the table's features", 8 * len(rows) * width, "Leave out columns with ignore=[…].")
+    check_content("the table's features", 8 * len(rows) * width, "Leave out columns with ignore=[…].")
     features = np.zeros((len(rows), width), dtype=np.float32)
     sources = [columns[e["name"]] if "mean" in e else _find_places(columns[e["name"]], e) for e in inputs]
     height = max(_BLOCK_B // (4 * width), 2048)

@@ -59,7 +59,8 @@ class TableSource:
         if not self.path.is_dir():
             return [self.path]
         files = list(iter_parquet_files(self.path))
-        return select_current_files(self.path, files, self.notes) if self.options.version >= 3 else files
+        version = self.options.version
+        return select_current_files(self.path, files, self.notes, version) if version >= 3 else files
 
     def read_text(self) -> str:
         """Return the whole text of a delimited file or a sheet."""
@@ -119,13 +120,16 @@ class TableSource:
 # Leave out the Parquet files of a folder that its log has replaced. Delta Lake keeps them for earlier versions.
 
 
-def select_current_files(folder: Path, files: list[Path], notes: list[str]) -> list[Path]:
+def select_current_files(folder: Path, files: list[Path], notes: list[str], version: int) -> list[Path]:
     """Return those of a folder's ``files`` that belong to its table, which may begin in a folder above."""
     folder = folder.absolute()
     root = next(x for x in (folder, *folder.parents) if "=" not in x.name or (x / "_delta_log").is_dir())
     for name, pattern in _OTHER_LOGS.items():
         if any(root.glob(pattern)):
-            notes.append(f"{name}'s log is not read, so rows that were deleted or replaced count too. {_ADVICE}")
+            problem = f"{name}'s log is not read, so rows that were deleted or replaced would count too. {_ADVICE}"
+            if version >= 5:
+                raise UnreadableFile(f"{problem}.")
+            notes.append(problem)
     if not (root / "_delta_log").is_dir():
         return files
     current: dict[Path, Any] = {}

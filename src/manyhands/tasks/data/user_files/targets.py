@@ -101,11 +101,13 @@ def has_digit_codes(cells: Cells, options: FileOptions) -> bool:
     return is_repeated and all(map(str.isdecimal, words)) and any(map(_DIGIT_CODE.fullmatch, words))
 
 
-def _report_skipped(table: RawTable, name: str, has_target: NDArray[np.bool_]) -> list[str]:
+def _report_skipped(
+    table: RawTable, name: str, has_target: NDArray[np.bool_], *, has_classes: bool = True
+) -> list[str]:
     if has_target.all():
         return []
     words = list(filter(None, list_words(table.columns[name]).count(np.flatnonzero(~has_target))))
-    hint = f" (categorical=[{name!r}] makes {format_names(words, 3)} a class)" if words else ""
+    hint = f" (categorical=[{name!r}] makes {format_names(words, 3)} a class)" if words and has_classes else ""
     return [f"skipped for lack of a target: {table.row_word} {format_names(table.lines[~has_target], 5)}{hint}"]
 
 
@@ -136,7 +138,9 @@ def take_numbers(
     rows = np.flatnonzero(has_target := ~np.isnan(values))
     if not len(rows):
         raise UnreadableFile(f"the target column {name} has no values.")
-    return TableTarget(name, rows, values[rows], None, _report_skipped(table, name, has_target), scale)
+    return TableTarget(
+        name, rows, values[rows], None, _report_skipped(table, name, has_target, has_classes=False), scale
+    )
 
 
 def infer_target(table: RawTable, name: str, cells: Cells, options: FileOptions) -> TableTarget:

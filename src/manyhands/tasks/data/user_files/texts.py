@@ -55,7 +55,7 @@ def load_text(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Spl
         remark = "" if model is None else "; the model has no tokenizer"
         notes.append(f"{len(tokens):,} characters, {size:,} different ones{remark}")
     else:
-        tokens, size, unit = _tokenize(text, tokenizer), len(tokenizer), "tokens"
+        tokens, size, unit = _tokenize(text, tokenizer, options.version), len(tokenizer), "tokens"
         notes.append(f"{len(tokens):,} tokens, by the model's tokenizer")
     fraction = split.get_test_fraction(options, known, 0.1)
     boundary = len(tokens) - int(len(tokens) * fraction)
@@ -108,10 +108,12 @@ def _split_lines(text: str, fraction: float) -> split.SampleSplit:
     return split.SampleSplit(SampleFields({"line": hashes}), np.arange(len(hashes)) >= len(train))
 
 
-def _tokenize(text: str, tokenizer: Any) -> Tensor:
+def _tokenize(text: str, tokenizer: Any, version: int) -> Tensor:
     parts, start = [], 0
     while start < len(text):
         end = text.find("\n", start + _PART_CHARACTERS) + 1 or len(text)
+        if version >= 5 and end - start > 2 * _PART_CHARACTERS:  # a line may be the whole text
+            end = max(text.rfind(" ", start, start + 2 * _PART_CHARACTERS), start + _PART_CHARACTERS)
         ids = tokenizer(text[start:end], add_special_tokens=False, verbose=False)["input_ids"]
         parts.append(torch.tensor(ids, dtype=torch.int64))
         start = end

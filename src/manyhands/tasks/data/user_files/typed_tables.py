@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from manyhands.errors import shorten
+from manyhands.tasks.data.user_files.limits import CELL_B, check_cells, check_columns, check_content
 from manyhands.tasks.data.user_files.options import UnreadableFile, format_names
 from manyhands.tasks.data.user_files.raw_table import Cells, RawTable, TextColumn, name_columns
 from manyhands.tasks.data.user_files.table_source import TableSource
@@ -81,7 +82,7 @@ def _iter_parquet_parts(source: TableSource, *, in_blocks: bool) -> Iterator[Any
             f"it has files for training and for testing: {format_names(file.name for file in files)}. Name one file, "
             "or a folder with one of the parts; --test-data takes another."
         )
-    first_columns = None
+    first_columns, size_B = None, 0
     for file in files:
         keys = dict(part.split("=", 1) for part in Path(os.path.relpath(file, path)).parts[:-1] if "=" in part)
         try:
@@ -90,12 +91,19 @@ def _iter_parquet_parts(source: TableSource, *, in_blocks: bool) -> Iterator[Any
                 found = {*reader.schema_arrow.names, *keys}
                 if differing := sorted(found ^ (first_columns := first_columns or found)):
                     raise UnreadableFile(f"only one of {files[0].name} and {file.name} has the column {differing[0]}.")
+                check_columns(len(found))
+                if not in_blocks:
+                    groups = map(reader.metadata.row_group, range(reader.num_row_groups))
+                    size_B += sum(max(2 * x.total_byte_size, x.num_rows * len(found) * CELL_B) for x in groups)
+                    check_content(f"data {path}: its cells", size_B)
                 size = max(BLOCK_CELLS // len(found), 256)
                 parts = map(pa.table, reader.iter_batches(size)) if in_blocks else [reader.read(use_threads=False)]
                 for part in parts:
                     for key, value in (item for item in keys.items() if item[0] not in part.column_names):
                         part = part.append_column(key, pa.repeat(unquote(value.replace(_HIVE_NULL, "")), len(part)))
                     yield part
+        except MemoryError:  # pyarrow's is one of its own exceptions, too
+            raise
         except pa.ArrowException as e:
             subject = "it" if file == path else file.name
             raise UnreadableFile(f"{subject} is not a valid Parquet file ({shorten(str(e))}).") from None
@@ -151,6 +159,7 @@ def convert_rows(source: Any, names: Sequence[str] = ()) -> Any:
         columns = {str(name): [x] if any(are_cells) else x for name, x in source.items()}
     elif all(isinstance(row, Mapping) for row in source):
         keys = dict.fromkeys(key for row in source for key in row)
+        check_cells(len(source), len(keys))
         columns = {str(key): [row.get(key) for row in source] for key in keys}
     else:
         rows = [row.tolist() if hasattr(row, "tolist") else row for row in source]

@@ -9,10 +9,11 @@ import zipfile
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal.number_checks import check_memory
 from manyhands.errors import shorten
+from manyhands.tasks.data.user_files.limits import check_cells, check_content
 from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, format_names
 
+_MAX_ROWS = 2**20
 _MERGED_RANGE = re.compile(rb"<(?:\w+:)?mergeCell\s+ref=[\"']([A-Z]{1,3})(\d+):[A-Z]+(\d+)")
 
 
@@ -29,7 +30,7 @@ def read_sheet(path: Path, options: FileOptions, usual: str | int | None) -> tup
     try:
         with path.open("rb") as file, warnings.catch_warnings(action="ignore"):  # of styles that it does not know
             size_B = sum(part.file_size for part in zipfile.ZipFile(file).infolist())
-            check_memory(f"data {path}: its cells", 2 * size_B, "Use a part of the file.")
+            check_content(f"data {path}: its cells", 2 * size_B)
             sheets = openpyxl.load_workbook(file, read_only=True, data_only=True).worksheets
             titles = [each.title for each in sheets]
             wanted = usual if sheet is None else sheet
@@ -65,7 +66,16 @@ def _fill_merged_cells(sheet: Any, rows: list[list[str]]) -> int:
 
 def _format_sheet(sheet: Any, options: FileOptions, notes: list[str]) -> str:
     sheet.reset_dimensions()  # some programs store wrong ones
-    rows = [list(map(_format_cell, row)) for row in sheet.iter_rows(values_only=True)]
+    rows: list[list[str]] = []
+    width = checked = 0
+    for row in sheet.iter_rows(values_only=True):
+        cells = list(map(_format_cell, row)) if row.count(None) < len(row) else []
+        rows.append(cells)
+        if len(rows) > _MAX_ROWS:
+            raise UnreadableFile(f"a sheet has more than {_MAX_ROWS:,} rows, which is Excel's limit.")
+        if cells and len(rows) * (width := max(width, len(cells))) > 1.1 * checked:
+            check_cells(len(rows), width)
+            checked = len(rows) * width
     while rows and not any(map(str.strip, rows[-1])):  # they have only a format, or formulas without a result
         rows.pop()
     width = max(map(len, rows), default=0)
