@@ -144,7 +144,7 @@ def train(
             task, plan, inherited = migrations.restore_request(task, plan, stored)
         started = environment.detect_launcher()
         under_launcher = started is not None and started.size > 1
-        decision = PlanResolver(task, plan, resumed=stored, tries_recipe=not under_launcher)
+        decision = PlanResolver(task, plan, resumed=stored, tries_recipe=not under_launcher, trains=True)
         if not under_launcher:
             check_folder(folder, resume)  # before anything is loaded; the folder is locked further below
         tracker_names = trackers.parse_trackers(log, kept=out is not None)

@@ -21,6 +21,7 @@ from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands._internal.registry import get_module_name
 from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
+from manyhands.tasks.data import datasets
 from manyhands.tasks.data.user_files.spec import complete_file_spec, complete_test_spec, get_spec_kind, parse_file_spec
 from manyhands.tasks.models import models, returns_loss
 
@@ -77,8 +78,8 @@ class Task:
     becomes ``file('/absolute/path', …)``, whose options are those of `data.user_files.options.FileOptions`.
 
     For a text, the default model is ``gpt``; for a regression, the default loss is the mean squared error. For a file
-    or a published model without an ``optimizer``, training takes a recipe (`api.tasks.recipes`), except on built-in
-    data. Otherwise ``hf:`` and ``timm:`` models default to ``batch_size=8`` and ``adamw(lr=5e-05)``.
+    or a published model without an ``optimizer``, training takes a recipe (`api.tasks.recipes`), and for built-in data
+    its length. Otherwise ``hf:`` and ``timm:`` models default to ``batch_size=8`` and ``adamw(lr=5e-05)``.
 
     loss             None: the model returns its own loss. For a model that declares ``returns_loss``, as ``rbm`` does,
                      the default becomes None
@@ -159,6 +160,8 @@ class Task:
             for name in unnamed if self.recipe or "optimizer" in unnamed else ():
                 mark = UnnamedOptimizer if name == "optimizer" else UnnamedBatchSize
                 object.__setattr__(self, name, mark(getattr(self, name)))
+        elif self.recipe is not False and "optimizer" in unnamed and self.leaves_length_open:
+            object.__setattr__(self, "optimizer", UnnamedOptimizer(self.optimizer))
         if file is not None:
             if isinstance(self.test_data, str | os.PathLike):
                 object.__setattr__(self, "test_data", complete_test_spec(os.fspath(self.test_data)))
@@ -178,6 +181,12 @@ class Task:
                 object.__setattr__(self, "data", data)
             if self.model == Task.model and get_spec_kind(data) == "text":
                 object.__setattr__(self, "model", "gpt")
+
+    @property
+    def leaves_length_open(self) -> bool:
+        """Whether the task names a built-in data set and no length, which a recipe may then choose."""
+        is_built_in = isinstance(self.data, str) and self.data.partition("(")[0].strip() in (*datasets, "auto")
+        return is_built_in and self.epochs is None and self.steps is None
 
     def with_default_loss(self, loss: str | None) -> Task:
         """Return the task with the ``loss`` that its data asks for, if any, unless it has a loss of its own."""

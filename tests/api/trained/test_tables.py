@@ -194,8 +194,8 @@ def test_a_recipe_learns_is_printed_and_continues(table, run, capsys):
     assert longer.summary.test_accuracy == 1
 
 
-def test_named_settings_and_built_in_data_take_no_recipe(table, run):
-    for task in ({"data": table, "optimizer": "sgd(lr=0.1)"}, {"data": "digits"}):
+def test_named_settings_take_no_recipe(table, run):
+    for task in ({"data": table, "optimizer": "sgd(lr=0.1)"}, {"data": "digits", "optimizer": "sgd(lr=0.1)"}):
         done = train(None, **task).task
         assert (done.optimizer, done.batch_size, done.epochs, done.schedule) == ("sgd(lr=0.1)", 100, None, None)
     done = train(None, data=table, steps=2).task

@@ -85,6 +85,8 @@ class PlanResolver:
     starts: bool = True
     #: Whether a recipe is tried on rows that are held out. A launcher's ranks could round differently, and disagree.
     tries_recipe: bool = False
+    #: Whether the task will be trained, and not only estimated.
+    trains: bool = False
     resolved: PlanResolution = field(init=False)
     #: ``asked`` with its defaults filled in, before anything is timed: what the ranks of a launcher compare.
     request: ResolvedPlan = field(init=False)
@@ -161,7 +163,8 @@ class PlanResolver:
             self.resolved = self._resolve(self.asked)
             self._data_notes += (f"the global batch is the DataLoader's: {task.batch_size} samples",)
         is_open = leaves_all_to_recipe(self.task)
-        self.task, notes = apply_recipe(self.task, model, splits, functools.partial(self._resolve, self.asked))
+        check = functools.partial(self._resolve, self.asked)
+        self.task, notes = apply_recipe(self.task, model, splits, check, trains=self.trains)
         is_plain = self.plan.mesh["data"] == self.plan.workers and self.asked.strategy == Plan().strategy
         if is_open and self.tries_recipe and is_plain and not (self.plan.compress or self.plan.shard):
             self.task, self.model, notes = held_out.choose_training(self.task, model, splits, notes)

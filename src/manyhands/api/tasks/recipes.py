@@ -2,9 +2,11 @@
 
 A task that names its length takes only the optimizer, and nothing if it also names a model to train from scratch. With
 ``recipe=True`` it takes all that it does not name.
-Built-in data sets take no recipe, and a resumed run keeps what it began with.
+A training on built-in data that names no length takes one, and for a transformer AdamW. It keeps its batch.
+A resumed run keeps what it began with.
 """
 
+import contextlib
 import dataclasses
 import math
 from collections.abc import Callable, Mapping
@@ -41,6 +43,8 @@ RECIPES = {
     "LoRA adapters": Recipe("adamw(lr=0.0005)", 8, epochs=3),
 }
 MAX_EPOCHS = 100
+#: In these steps the built-in models learn the built-in data.
+BUILT_IN_STEPS = 1000
 LINEAR_MODEL = "logistic"
 #: The batch of a table doubles, up to `MAX_TABLE_BATCH`, while an epoch has more steps than this.
 MAX_TABLE_EPOCH_STEPS, MAX_TABLE_BATCH = 500, 1024
@@ -51,19 +55,26 @@ _RECIPE_FIELDS = ("optimizer", "batch_size", "epochs", "steps", "schedule")
 
 
 def apply_recipe(
-    task: Task, model: nn.Module, splits: Splits, check: Callable[[Task], object] = Task.check
+    task: Task, model: nn.Module, splits: Splits, check: Callable[[Task], object] = Task.check, *, trains: bool = False
 ) -> tuple[Task, list[str]]:
     """Return the task with its recipe, if it takes one, and a note on it.
 
     ``check`` raises `InvalidPlan` for a task that the plan cannot train, which then keeps its batch or its optimizer.
+    A caller that only estimates a run on built-in data, and so never ``trains``, describes one epoch by default.
     """
     named = task.without_recipe()
     lr = task.optimizer.lr if isinstance(task.optimizer, UnnamedOptimizer) else None
     if lr is not None:
         named = dataclasses.replace(named, optimizer=with_lr(named.optimizer, lr))
     is_covered = splits.description is not None or (is_pretrained(model) and splits.name not in list(datasets))
+    if task.leaves_length_open and not is_pretrained(model) and (task.recipe or (trains and task.recipe is None)):
+        if not task.recipe and not isinstance(task.optimizer, UnnamedOptimizer):
+            return named, _report_defaults(named, "the optimizer or its learning rate is named")
+        return _complete_built_in(task, named, model, splits, check)
     if task.recipe and not is_covered:
-        return named, ["no recipe: there are recipes only for your own files and for published models on your data"]
+        return named, [
+            "no recipe: there are recipes only for your own files, published models, and the length on built-in data"
+        ]
     if task.recipe is False or not is_covered:
         return named, []
     if not task.recipe and not isinstance(task.optimizer, UnnamedOptimizer):
@@ -89,6 +100,21 @@ def apply_recipe(
             settings += f", but not its batch and schedule, since a length is named. {_HINT}"
         return completed, [f"recipe for {kind}: {settings}"] if fields else []
     return named, []
+
+
+def _complete_built_in(
+    task: Task, named: Task, model: nn.Module, splits: Splits, check: Callable[[Task], object]
+) -> tuple[Task, list[str]]:
+    epoch_steps = math.ceil(len(splits.train) / task.batch_size)
+    fields: dict[str, Any] = {"epochs": min(math.ceil(BUILT_IN_STEPS / epoch_steps), MAX_EPOCHS)}
+    if isinstance(task.optimizer, UnnamedOptimizer) and any(isinstance(x, nn.LayerNorm) for x in model.modules()):
+        adamw = RECIPES["images or text from scratch"].optimizer  # under SGD, a transformer hardly learns
+        adamw = adamw if task.optimizer.lr is None else with_lr(adamw, task.optimizer.lr)
+        with contextlib.suppress(InvalidPlan):
+            check(dataclasses.replace(named, optimizer=adamw))
+            fields["optimizer"] = adamw
+    settings = ", ".join(f"{name}={value}" for name, value in fields.items())
+    return dataclasses.replace(named, **fields), [f"recipe for built-in data: {settings}"]
 
 
 def _report_defaults(task: Task, reason: str) -> list[str]:

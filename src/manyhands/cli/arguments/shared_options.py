@@ -137,7 +137,7 @@ def add_task_options(parser: Parser, *, without: str = "", is_time_limit: bool =
     task = parser.add_argument_group("what to learn")
     add_task_fields(task, default=lambda value: f" (default: {value})", without=without, is_time_limit=is_time_limit)
     add_number(task, "--lr", "RATE", "learning rate, instead of the optimizer's")
-    add_switch(task, "--recipe", "keep the recipe of a file or published model for all that is not named")
+    add_switch(task, "--recipe", "keep the recipe for all that is not named")
 
 
 def add_trained_run_options(parser: Parser, *, takes_export: bool = True) -> None:

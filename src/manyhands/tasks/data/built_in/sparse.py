@@ -131,6 +131,7 @@ def ratings(
         inputs=(users + items,),
         classes=None,
         name="ratings",
+        loss="squared_error",
         source=(
             f"ratings: {samples:,} + {test:,} entries of {shape}, Ω = 2, Δ = {compute_delta(train.inputs):.2g}, seed "
             f"{seed}"
