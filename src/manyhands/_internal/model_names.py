@@ -107,6 +107,13 @@ def read_export(folder: Path) -> dict[str, Any]:
     return export | {"data": data}
 
 
+def find_export_fingerprints(folder: Path) -> Path | None:
+    """Return the file beside an export that has the fingerprints of its samples, if it names one and that is there."""
+    name = str(_read_json(folder / EXPORT_FILE).get("fingerprints"))
+    path = Path(os.path.realpath(folder)).parent / os.path.basename(name)
+    return path if name.endswith(".fingerprints") and path.is_file() else None
+
+
 def find_export(spec: object) -> str | None:
     """Return the folder of a model's spec, if `manyhands export` has written that."""
     published = parse_pretrained(spec)

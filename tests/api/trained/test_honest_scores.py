@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import manyhands as mh
+from manyhands._internal.model_names import find_export_fingerprints
 from manyhands.cli import main
 from manyhands.errors import BadInput
 from manyhands.tasks.data.user_files.fingerprints import FINGERPRINT_FILE
@@ -153,9 +154,21 @@ def test_fingerprints_outlast_further_training_on_other_rows(tmp_path):
     model, _ = train_and_export(tmp_path / "second", second, model=model)
     assert mh.load(model).evaluate(first)["overlap"]["trained"] == 100 - len(tested)
     assert list_tested(load_further(model, first, test_fraction=0.5)) == tested
-    (model / FINGERPRINT_FILE).unlink()
+    find_export_fingerprints(model).unlink()
     model, _ = train_and_export(tmp_path / "third", second, model=model)
     assert f"left no {FINGERPRINT_FILE}" in mh.load(model).evaluate(first)["overlap"]["unknown"]
+
+
+def test_a_shared_export_has_no_fingerprints(tmp_path):
+    table = write_table(tmp_path / "a.csv", *flip_coins(100))
+    model, tested = train_and_export(tmp_path / "own", table)
+    shared = shutil.copytree(model, tmp_path / "elsewhere/model")
+    assert sorted(path.name for path in shared.iterdir()) == ["model.json", "model.safetensors"]
+    assert f"left no {FINGERPRINT_FILE}" in mh.load(shared).evaluate(table)["overlap"]["unknown"]
+    renamed = model.rename(model.with_name("renamed"))
+    assert mh.load(renamed).evaluate(table)["overlap"]["trained"] == 100 - len(tested)
+    shutil.copy(find_export_fingerprints(renamed), shared / FINGERPRINT_FILE)  # where earlier releases have put them
+    assert mh.load(shared).evaluate(table)["overlap"]["trained"] == 100 - len(tested)
 
 
 def test_the_summary_opens_with_the_score_and_counts_a_test_files_training_rows(tmp_path, capsys):

@@ -278,7 +278,6 @@ def test_an_unfinished_run_is_reported_and_a_killed_export_is_no_obstacle(table,
     mh.export(run, tmp_path / "model")
     assert "has not finished" in caplog.text
     assert sorted(path.name for path in (tmp_path / "model").iterdir()) == [
-        "data.fingerprints",
         "model.json",
         "model.safetensors",
     ]

@@ -35,7 +35,8 @@ def export(
     """Write the model of ``run`` into a new or empty ``folder``, and return the description in its ``model.json``.
 
     An ``hf:`` model becomes a folder for ``from_pretrained`` and ``pipeline``, a ``timm:`` model one for
-    ``timm.create_model("local-dir:…")``, and any other a ``model.safetensors`` for ``load_state_dict``.
+    ``timm.create_model("local-dir:…")``, and any other a ``model.safetensors`` for ``load_state_dict``. The
+    fingerprints of the training samples could reveal those, so they go into a file beside the folder.
 
     weights  as in `load`
     adapter  after LoRA, write only the adapter, for PEFT, instead of merging it into the weights
@@ -57,7 +58,7 @@ def export(
             writing = target / writing.name
         writing.mkdir(parents=True)
         description = _write_model(stored, writing, adapter=adapter) | {"weights": weights, "step": stored.step}
-        _write_json(writing / EXPORT_FILE, description)
+        _write_json(writing / EXPORT_FILE, description := description | _write_fingerprints(stored, target))
         for file in list(writing.iterdir()):
             if file.is_file():  # safetensors lets only the owner read
                 shutil.copymode(writing / EXPORT_FILE, file)
@@ -75,12 +76,23 @@ def export(
     return description
 
 
+def _write_fingerprints(stored: StoredModel, target: Path) -> dict[str, str]:
+    """Write the fingerprints beside an export, and return the entry of its description that names them."""
+    if not stored.description or stored.fingerprints is None:
+        return {}
+    try:
+        return {"fingerprints": stored.fingerprints.write_beside(target)}
+    except OSError as e:
+        log.warning(
+            "%s cannot be written (%s), so the export will not recognize its samples", target.parent, e.strerror
+        )
+        return {}
+
+
 def _write_model(stored: StoredModel, folder: Path, *, adapter: bool) -> dict[str, Any]:
     """Write all files but the description, and return that."""
     record, spec = stored.record, stored.pretrained_spec
     data = {key: value for key, value in stored.description.items() if key not in _PRIVATE_KEYS}
-    if data and stored.fingerprints is not None:
-        stored.fingerprints.write(folder)
     if "options" in data:
         data["options"] = {name: value for name, value in data["options"].items() if name != "test_data"}
     if spec is not None and data.get("notation", {}).get("has_transparency"):

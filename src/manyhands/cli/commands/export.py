@@ -47,6 +47,8 @@ def execute(args: argparse.Namespace) -> CommandResult:
     }
     files = sorted(path.name for path in args.folder.iterdir())
     rows = [("files", ", ".join(files)), ("open it", usage[description["library"]])]
+    if name := description.get("fingerprints"):
+        rows.append(("do not share", f"{name}, beside the folder: it has the fingerprints of your samples"))
     title = f"The {description['weights']} weights, of step {description['step']:,}, are in {folder}"
     return CommandResult(
         Document([Section(title, [Definitions(rows)])], description | {"folder": folder, "files": files})

@@ -3,6 +3,7 @@
 The file is in the format of safetensors. Each tensor holds sorted hashes, and its name is a `FingerprintKey` as JSON.
 """
 
+import hashlib
 import json
 import math
 from collections.abc import Iterator, Mapping
@@ -16,6 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands._internal import files
+from manyhands._internal.model_names import find_export_fingerprints
 from manyhands.tasks.data.user_files.hashes import (
     Hashes,
     Mask,
@@ -74,15 +76,24 @@ class Fingerprints:
     @classmethod
     def read(cls, folder: Path) -> Fingerprints:
         """Read those of a run or an export. If it has none, its samples count as unknown."""
+        path = find_export_fingerprints(folder) or folder / FINGERPRINT_FILE
         try:
-            return cls.from_tensors(safetensors.torch.load((folder / FINGERPRINT_FILE).read_bytes()))
+            return cls.from_tensors(safetensors.torch.load(path.read_bytes()))
         except OSError, ValueError, TypeError, safetensors.SafetensorError:
             return cls({FingerprintKey(_UNRECORDED): _NONE})
 
     def write(self, folder: Path) -> None:
-        """Write the file into the folder of a run or an export."""
+        """Write the file into the folder of a run."""
         with files.atomic_path(folder / FINGERPRINT_FILE) as path:
             path.write_bytes(safetensors.torch.save(self.as_tensors()))
+
+    def write_beside(self, folder: Path) -> str:
+        """Write those of an export beside its folder, with which they must not be shared. Return the file's name."""
+        content = safetensors.torch.save(self.as_tensors())
+        name = f"{hashlib.sha256(content).hexdigest()[:16]}.fingerprints"  # so that it replaces no other content
+        with files.atomic_path(folder.parent / name) as path:
+            path.write_bytes(content)
+        return name
 
     @classmethod
     def from_tensors(cls, tensors: Mapping[str, Tensor]) -> Fingerprints:
