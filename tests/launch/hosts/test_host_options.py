@@ -165,6 +165,11 @@ def test_an_exported_model_is_sent(file):
     assert list(build("train", "--model", "exported")[0].inputs.data) == ["exported"]
 
 
+def test_the_fingerprints_beside_an_export_are_sent():
+    write_files({"models/a/model.json": '{"fingerprints": "01.fingerprints"}', "models/01.fingerprints": ""})
+    assert "models/01.fingerprints" in build("train", "--model", "models/a")[0].inputs.code
+
+
 def test_a_resumed_run_finds_the_data_that_it_has_stored_with_a_hosts_path():
     stored = "file('/home/other/.manyhands/project-0123abcd/data/table.csv')"
     write_files({"data/table.csv": "", "run/plan.toml": f'[task]\ndata = "{stored}"\n[plan]\nworkers = 7\n'})

@@ -25,7 +25,7 @@ from typing import Any
 from manyhands._internal import files, local_imports
 from manyhands._internal.host.link_timeout import LINK_TIMEOUT_VARIABLE, read_link_timeout_s
 from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_local_path
-from manyhands._internal.model_names import name_model_folder
+from manyhands._internal.model_names import find_export_fingerprints, name_model_folder
 from manyhands._internal.own_files import is_foreign, reject_foreign
 from manyhands.communication.topology import parse_mesh
 from manyhands.engine.autostart.launcher import check_program, list_python_options
@@ -317,6 +317,8 @@ class _InputCollector:
         for typed in named:
             path = Path(os.path.expanduser(typed))
             listed = filter(os.path.isfile, self._walk(path)) if os.path.exists(path) else ()
+            if os.path.isdir(path) and (beside := find_export_fingerprints(path)):
+                self._code[get_host_path(path / os.pardir / beside.name)] = beside
             if found := {get_host_path(file): file for file in itertools.islice(listed, MAX_DATA_FILES + 1)}:
                 self._relocate([typed], path)
                 if not found.keys() <= self._code.keys():
