@@ -108,7 +108,7 @@ def _complete_built_in(
     epoch_steps = math.ceil(len(splits.train) / task.batch_size)
     fields: dict[str, Any] = {"epochs": min(math.ceil(BUILT_IN_STEPS / epoch_steps), MAX_EPOCHS)}
     if isinstance(task.optimizer, UnnamedOptimizer) and any(isinstance(x, nn.LayerNorm) for x in model.modules()):
-        adamw = RECIPES["images or text from scratch"].optimizer  # under SGD, a transformer hardly learns
+        adamw: Any = RECIPES["images or text from scratch"].optimizer  # under SGD, a transformer hardly learns
         adamw = adamw if task.optimizer.lr is None else with_lr(adamw, task.optimizer.lr)
         with contextlib.suppress(InvalidPlan):
             check(dataclasses.replace(named, optimizer=adamw))

@@ -148,7 +148,10 @@ class SweepResults:
                 table.write(format_csv([*cells, *(vars(row.record)[name] for name in _FIELDS)], ()))
         with files.open_atomic(path / "results.json") as document:
             document.write(f'{{"command": {json.dumps(self._sweep.words)}, "folder": {json.dumps(str(path))}')
-            document.write(f',\n"best": {format_json(best)},\n"verdict": {json.dumps(verdict)}' * bool(objective))
+            document.write(
+                f',\n"best": {format_json(best) if best else "null"},\n"verdict": {json.dumps(verdict)}'
+                * bool(objective)
+            )
             _write_list(document, "trials", map(_describe, self.rows))
             _write_list(document, "summary", summary.iter_rows() if summary else ())
             document.write("}\n")
