@@ -3,6 +3,7 @@
 import pytest
 
 import manyhands as mh
+from manyhands.errors import BadInput
 
 ALONE = mh.Plan(workers=1, threads=1, engine="eager")
 SMALL = "digits(limit=100)"
@@ -61,3 +62,10 @@ def test_a_run_of_one_epoch_stays_one_when_it_is_resumed(tmp_path):
 def test_a_simulation_takes_the_recipe_only_on_request(recipe, steps):
     result = mh.simulate(mh.Task(data=SMALL, recipe=recipe), mh.Plan(workers=2), "ethernet_1g", compute_s=0.01)
     assert result.summary.steps == steps
+
+
+def test_a_folder_inside_a_file_is_rejected_before_any_note(tmp_path, caplog):
+    (tmp_path / "file").touch()
+    with caplog.at_level("INFO"), pytest.raises(BadInput, match="cannot be written"):
+        train(mh.Task(data=SMALL), out=tmp_path / "file/run")
+    assert caplog.messages == []

@@ -263,6 +263,8 @@ def check_folder(out: Path | None, resume: bool) -> None:
 
 def _check_content(out: Path, resume: bool) -> None:
     try:
+        with contextlib.suppress(FileNotFoundError):
+            out.stat()  # raises if the path leads through a file
         exists = out.is_dir()
         saved = sorted(out.glob("checkpoints/step-*")) if exists and os.listdir(out) else []
         foreign = _list_foreign_files(out, resume) if exists else []
