@@ -32,6 +32,8 @@ _SHARED_MAPPING = re.compile(rb" rw-s [^/\n]*(/.*)")
 #: How long killed processes get to vanish. One that waits for a disk may take longer, and then ends by itself.
 KILL_TIMEOUT_S = 2.5
 TRACKER_TIMEOUT_S = 1.0
+#: A worker gets these without its children, since a script may need its loader's processes to save.
+LEADER_SIGNALS = "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"
 
 
 def signal_processes(pids: Iterable[int], name: str) -> None:
@@ -43,7 +45,7 @@ def signal_processes(pids: Iterable[int], name: str) -> None:
 
 def signal_workers(pids: Collection[int], name: str) -> None:
     """Signal workers that each lead a process group. Their children get Ctrl-C too, as they would from a terminal."""
-    if name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"):  # a script may need its loader's processes to save
+    if name in LEADER_SIGNALS:
         signal_processes(pids, name)
     else:
         if name == "SIGKILL":

@@ -12,10 +12,9 @@ import logging
 import os
 import signal
 import socket
-import subprocess
 import sys
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 from unittest.mock import patch
@@ -27,7 +26,6 @@ from torch.distributed.elastic.multiprocessing.api import SignalException
 
 from manyhands._internal import cuda_requests
 from manyhands._internal.host import cpus
-from manyhands._internal.torch_patches import intercept_torch
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
 from manyhands.engine.autostart import launcher
@@ -37,8 +35,9 @@ from manyhands.launch import environment
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.supervision.failures import FailureReport, check_silent_exits, raise_cause
 from manyhands.launch.supervision.processes import signal_workers
-from manyhands.launch.supervision.signals import handle_signals, relay_signals
+from manyhands.launch.supervision.signals import handle_signals
 from manyhands.scripts.user_loop.run import rank_notes, signals
+from manyhands.scripts.user_loop.run.rank_processes import RankProcesses
 
 _torchrun: Any = torch_run  # it has no type hints
 #: A rank that ends this much later than the first was ended by the launcher.
@@ -77,8 +76,9 @@ class ElasticRun:
             variables, port = dict(os.environ), 0
             if self.most_machines == 1 and (args.standalone or args.rdzv_backend in ("static", "c10d")):
                 port = stack.enter_context(_serve_on_loopback(args))
-                names = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"
-                variables = dict.fromkeys(names, "lo" if sys.platform == "linux" else "lo0") | variables
+                names = "GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME"
+                loopback = dict.fromkeys(names, "lo" if sys.platform == "linux" else "lo0")
+                variables = loopback | {"NCCL_SOCKET_IFNAME": "=lo"} | variables  # NCCL would take "lo" for a prefix
             elif args.max_restarts > 0:  # gloo would find the addresses of an earlier attempt in the launcher's store
                 variables.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
             settings = {"may_join": may_join, "notes": "" if self._is_verbatim else folder, "port": port}
@@ -95,24 +95,25 @@ class ElasticRun:
             with _rejecting_flags():
                 _torchrun.config_from_args(argparse.Namespace(**vars(args) | {"log_dir": folder}))
             stack.callback(launcher.report_children, folder, prints="after_work")
-            torch_errors.record(_torchrun.run)(args) if self._is_verbatim else self._run_quietly(Path(folder))
+            ranks = RankProcesses(spares_children=not args.no_python, leads_sessions=self._is_verbatim)
+            with ranks.follow(folder):
+                if self._is_verbatim:
+                    torch_errors.record(_torchrun.run)(args)
+                else:
+                    self._run_quietly(Path(folder), ranks)
 
-    def _run_quietly(self, folder: Path) -> None:
+    def _run_quietly(self, folder: Path, ranks: RankProcesses) -> None:
         heard = [
             name for name in signals.ENDING_SIGNALS if signal.getsignal(signal.Signals[name]) is not signal.SIG_IGN
         ]
         self._args.signals_to_handle = ",".join(heard)  # nohup ignores one
-        with (
-            # torch replaces the handlers, and does not put them back.
-            handle_signals(dict.fromkeys(heard, signal.default_int_handler)),
-            relay_signals(lambda: rank_notes.list_pids(folder)),
-            intercept_torch(subprocess.Popen, "__init__", _start_in_group),
-        ):
+        # torch replaces the handlers, and does not put them back.
+        with handle_signals(dict.fromkeys(heard, signal.default_int_handler)):
             logging.disable(logging.ERROR)
             try:
                 _torchrun.run(self._args)
             except (SignalException, torch_errors.ChildFailedError) as e:
-                signal_workers(rank_notes.list_pids(folder), "SIGKILL")
+                signal_workers(ranks.list_pids(), "SIGKILL")
                 failures = [FailureReport(**fields) for fields in rank_notes.read_failures(folder)]
                 if isinstance(e, SignalException):
                     for failure in failures:  # such as that of a handler which should save
@@ -124,13 +125,6 @@ class ElasticRun:
                 raise_cause(failures)
             finally:
                 logging.disable(logging.NOTSET)
-
-
-def _start_in_group(start: Callable[..., None], /, *args: Any, **options: Any) -> None:
-    """Let a rank lead a process group instead of a session, as the workers of `mh.join` do."""
-    if options.pop("start_new_session", False):
-        options["process_group"] = 0
-    start(*args, **options)
 
 
 def _reject_flags(message: str) -> NoReturn:

@@ -21,7 +21,7 @@ from manyhands.launch.supervision.processes import set_killed_with_parent
 
 
 def attach(folder: str) -> None:
-    """Make this rank known to its launcher, end with that, and leave an uncaught error to it."""
+    """Make this rank end with its launcher, and leave an uncaught error to it."""
     rank, pid, plain_show = int(os.environ["RANK"]), os.getpid(), sys.excepthook
 
     def show(kind: type[BaseException], error: BaseException, entry: TracebackType | None) -> None:
@@ -34,7 +34,6 @@ def attach(folder: str) -> None:
     leave_terminal()
     if isinstance(sys.stdout, io.TextIOWrapper):  # torch starts Python unbuffered, which mixes the words of ranks
         sys.stdout.reconfigure(line_buffering=True, write_through=False)
-    Path(folder, f"{pid}.pid").touch()
     sys.excepthook = show
 
 
@@ -61,11 +60,6 @@ def claim_rank(folder: str, owner: int, place: str) -> None:
         )
         note_failure(folder, owner, error)
         raise error
-
-
-def list_pids(folder: Path) -> list[int]:
-    """Return the ranks' processes, each of which leads a process group."""
-    return [int(path.stem) for path in folder.glob("*.pid")]
 
 
 def read_failures(folder: Path) -> list[dict[str, Any]]:

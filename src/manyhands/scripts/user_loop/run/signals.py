@@ -16,11 +16,14 @@ from greenlet import getcurrent
 
 from manyhands._internal.host import system
 from manyhands.launch.groups.base import WorkerGroup
+from manyhands.launch.supervision.orphans import guard_groups
 from manyhands.launch.supervision.processes import signal_workers
 from manyhands.launch.supervision.signals import SCRIPT_GRACE_S, STOP_SIGNALS, StopRequest, relay_signals
 
 #: The signals that end a script under torchrun, and so here.
 ENDING_SIGNALS = *STOP_SIGNALS, "SIGQUIT"
+#: Without a launcher, a worker takes a second to notice that and to remove its group's folder.
+_ORPHAN_GRACE_S = 2.0
 #: The modules through which a script enters calls that communicate.
 _COLLECTIVE_MODULES = {
     f"manyhands.scripts.user_loop.{name}"
@@ -49,7 +52,9 @@ def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool
         return is_running
 
     stop = StopRequest(begin)
-    with stop.listen(ENDING_SIGNALS), relay_signals(lambda: pids):
+    with guard_groups(grace_s=_ORPHAN_GRACE_S) as guard, stop.listen(ENDING_SIGNALS), relay_signals(lambda: pids):
+        for pid in pids:
+            guard(pid)
         try:
             yield
         except BaseException:
