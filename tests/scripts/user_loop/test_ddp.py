@@ -159,6 +159,63 @@ def test_only_updates_count_as_steps(strategy, workers, transport):
     run(strategy_cases.__file__, strategy, strategy=strategy, workers=workers, transport=transport)
 
 
+LOADING = """
+    optimizer, x = torch.optim.SGD(model.parameters(), lr=0.01), torch.full([50], 0.1 + 0.1 * rank)
+    best = {"weight": torch.ones(2, 50)}
+
+    def step():
+        optimizer.zero_grad()
+        (parallel(x) - x.sum()).square().mean().backward()
+        optimizer.step()
+
+    for _ in range(2):  # a dry run
+        parallel(x).sum().backward()
+    for steps_before in 0, 3, 6:
+        for _ in range(steps_before):
+            step()
+        model.load_state_dict(best)
+        for _ in range(8):
+            step()
+            assert (model.weight - 1).abs().max() < 1e-4, steps_before  # they are optimal, up to rounding
+        model.load_state_dict({"weight": torch.zeros(2, 50)})
+
+    for number in range(8):
+        step()
+        if rank == 0:  # it evaluates other weights alone
+            own = {"weight": model.weight.detach().clone()}
+            model.load_state_dict(best)
+            model.load_state_dict(own)
+"""
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        pytest.param("diloco(inner=4)", marks=pytest.mark.wide),
+        pytest.param("diloco(inner=4, fragments=2, delay=1)", marks=slow),
+    ],
+)
+def test_loaded_weights_are_no_progress(strategy):
+    run(write(LOADING), strategy=strategy)
+
+
+@slow
+def test_weights_that_one_rank_saves_and_all_load_keep_the_ranks_together():
+    body = """
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        for number in range(8):
+            optimizer.zero_grad()
+            parallel(torch.full([50], 1.0 + rank)).sum().backward()
+            optimizer.step()
+            if number == 5:
+                dist.broadcast(weight := model.weight.detach().clone(), 0)
+                model.load_state_dict({"weight": weight})
+        dist.broadcast(weight := model.weight.detach().clone(), 0)
+        assert torch.equal(weight, model.weight)
+    """
+    run(write(body), strategy="diloco(inner=4)")
+
+
 STOPPING = """
     import threading
     stops = sys.modules["manyhands.scripts.user_loop.ddp.stops"]

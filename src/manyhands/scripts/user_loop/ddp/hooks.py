@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import sys
@@ -62,6 +63,7 @@ class DataParallelHooks:
             intercept_torch(DistributedDataParallel, "register_comm_hook", self._register)
         if self._strategy is not None:
             intercept_torch(DistributedDataParallel, "will_sync_module_buffers", self._is_sending_buffers)
+            intercept_torch(torch.nn.Module, "load_state_dict", self._load)
             intercept_torch(torch.GradScaler, "step", self._step_scaled)
             intercept_torch(dist.ProcessGroup, "shutdown", self._shut_down)  # under any name of destroy_process_group
             patch_torch(dist.Work, "wait", stops.make_wait_visible)
@@ -95,7 +97,7 @@ class DataParallelHooks:
         if parallel not in self._exchanges:
             self._exchanges[parallel] = self._attach(parallel)
         elif parallel in self._rounds:
-            self._rounds[parallel].end_pass()
+            self._rounds[parallel].begin_call()
 
     def _join(self, method: Callable[..., Any], parallel: Any, /, **kwargs: Any) -> Any:
         if self._strategy is not None:
@@ -182,6 +184,12 @@ class DataParallelHooks:
         has_overflowed = bool(getattr(optimizer, "found_inf", False))  # a fused optimizer skips by itself
         for rounds in list(self._rounds.values()):
             rounds.note_optimizer(optimizer, has_updated=not has_overflowed)
+
+    def _load(self, load: Callable[..., Any], module: torch.nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        with contextlib.ExitStack() as stack:
+            for rounds in list(self._rounds.values()):
+                stack.enter_context(rounds.watch_load(module))
+            return load(module, *args, **kwargs)
 
     def _step_scaled(self, step: Callable[..., Any], scaler: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         result = step(scaler, optimizer, *args, **kwargs)

@@ -2,13 +2,17 @@
 
 A *pass* is a backward pass in which DDP would exchange gradients, so all ranks make equally many. It ends once the
 module's optimizers have had their turn, or else before its next call. It is a step if any rank has updated the module.
+
+Weights that all ranks load are no progress. The strategy starts anew from them, or `diloco` would extrapolate the jump.
 """
 
+import contextlib
 import itertools
 import json
 import time
 import weakref
-from collections.abc import Sequence
+import zlib
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -69,6 +73,10 @@ class _CopiedReplica:
         pairs = (pair for piece, spans in self._spans.items() for pair in zip(spans, self._views[piece], strict=True))
         return not all(torch.equal(span.parameter.detach(), view) for span, view in pairs)
 
+    def flatten_parameters(self) -> list[Tensor]:
+        """Return the parameters themselves, in a new flat vector for each piece."""
+        return [torch.cat([span.parameter.detach().flatten() for span in spans]) for spans in self._spans.values()]
+
     def write_back(self) -> None:
         for piece, spans in self._spans.items():
             copy_all_([span.parameter for span in spans], self._views[piece])
@@ -92,6 +100,17 @@ class _CopiedReplica:
         ]
 
 
+def _compute_checksum(vectors: Sequence[Tensor]) -> str:
+    return str([zlib.crc32(x.view(torch.uint8).numpy().data) for x in vectors])
+
+
+class _Load(NamedTuple):
+    """What `load_state_dict` has left, and whether the script had updated the parameters by hand before."""
+
+    checksum: str
+    follows_change: bool
+
+
 class ParameterRounds(BucketExchange):
     """The hook of one module. It leaves each rank its own gradients."""
 
@@ -111,6 +130,9 @@ class ParameterRounds(BucketExchange):
         self._steps = self._averaged_at = 0
         self._replica: _CopiedReplica | None = None
         self._worker: IndependentWorker | None = None
+        self._load: _Load | None = None  # since the module's last call
+        self._loaded: list[Tensor] = []  # until the next agreement, which tells whether all ranks have loaded these
+        self._new_start: list[Tensor] = []  # from then until the next step
 
     def allow_buffers(self) -> bool:
         """Return whether DDP may send rank 0's buffers now, which it may not while the ranks train by themselves."""
@@ -152,24 +174,46 @@ class ParameterRounds(BucketExchange):
             self._follows_optimizer = True
             self._awaited -= handled
             if self._awaited <= self._unowned:
-                self.end_pass()
+                self._end_pass()
 
-    def end_pass(self) -> None:
+    @contextlib.contextmanager
+    def watch_load(self, module: nn.Module) -> Iterator[None]:
+        """Note that a module loads weights in the block. One rank may do so alone, and restore them afterwards."""
+        if self._replica is None or self._reduced.isdisjoint(map(id, module.parameters())):
+            yield
+            return
+        follows_change = self._load.follows_change if self._load else self._is_open and self._replica.has_changed()
+        yield
+        self._load = _Load(_compute_checksum(self._replica.flatten_parameters()), follows_change)
+
+    def begin_call(self) -> None:
+        """End the last pass before the module is called with gradients. Collective."""
+        load, self._load = self._load, None
+        if load is not None and self._replica is not None and self._replica.has_changed():
+            weights = self._replica.flatten_parameters()
+            if _compute_checksum(weights) == load.checksum:  # so the training goes on from them
+                self._loaded = weights
+                self._tally.note_load(load.checksum)
+                return self._end_pass(may_have_changed=load.follows_change)
+        return self._end_pass()
+
+    def _end_pass(self, *, may_have_changed: bool = True) -> None:
         """Let the strategy take a step, if the open backward pass has led to one. Collective."""
         parallel = self._parallel()
         if not self._is_open or self._replica is None or parallel is None:
             return
         if self._awaited != self._reduced:
             self._unowned = self._awaited
-        elif not self._has_update and self._replica.has_changed():
-            # One change between the steps of an optimizer is a perturbation, or the loading of weights.
+        elif not self._has_update and may_have_changed and self._replica.has_changed():
+            # One change between the steps of an optimizer is a perturbation.
             self._has_update, self._follows_optimizer = not self._follows_optimizer, False
         has_update = self._has_update
         self._tally.updates.append(has_update)
         self._is_open = self._has_update = False
         if len(self._tally.updates) >= self._count_steps_to_exchange():
             with self._watcher.exchange():
-                steps = self._tally.agree(self._groups.get_timeout_s(parallel.process_group))
+                steps, have_all_loaded = self._tally.agree(self._groups.get_timeout_s(parallel.process_group))
+                self._new_start, self._loaded = self._loaded if have_all_loaded else self._new_start, []
                 while self._steps < steps:
                     self._take_step(parallel, self._replica)
         elif has_update:
@@ -189,11 +233,15 @@ class ParameterRounds(BucketExchange):
 
     def _take_step(self, parallel: Any, replica: _CopiedReplica) -> None:
         self._steps += 1
+        new_start, self._new_start = self._new_start, []
         if self._steps <= self._first_steps:
             self._averaged_at = self._steps
             return
         with torch.no_grad(), self._groups.communicate(parallel.process_group, self._steps) as comm:
             self._worker = self._worker or cast(IndependentWorker, self._strategy.start(cast(Replica, replica), comm))
+            if new_start:
+                copy_all_(self._worker.flats, new_start)  # the step reads the parameters again
+                self._worker.reset_derived_state()
             exchange = self._strategy.exchange
             ends_round = self._steps == self._tally.steps and not self._count_round_steps()
             if ends_round and self._watcher.modules > 1 and not exchange.is_streamed:
@@ -250,14 +298,29 @@ class StepTally:
         self.steps = 0
         #: For each pass since then, whether this rank has updated.
         self.updates: list[bool] = []
+        self._load = b""
 
-    def agree(self, timeout_s: float) -> int:
-        """Return after how many passes some rank has updated. All ranks have to call this after the same passes."""
+    def note_load(self, checksum: str) -> None:
+        """Publish that this rank has loaded other weights since the last agreement."""
+        self._load = checksum.encode()
+        self._store.set(f"load/{self._passes}/{self._rank}", checksum)
+
+    def agree(self, timeout_s: float) -> tuple[int, bool]:
+        """Return after how many passes some rank has updated, and whether all have just loaded the same weights.
+
+        All ranks have to call this after the same passes.
+        """
         self._store.set(str(self._rank), json.dumps(_Updates(self._passes, self.steps, self.updates)))
         self.steps = self._count_steps(timeout_s)
+        have_all_loaded = bool(self._load) and all(self._has_same_load(rank, timeout_s) for rank in self._ranks)
         self._passes += len(self.updates)
-        self.updates = []
-        return self.steps
+        self.updates, self._load = [], b""
+        return self.steps, have_all_loaded
+
+    def _has_same_load(self, rank: int, timeout_s: float) -> bool:
+        self._read(rank, timeout_s)
+        key = f"load/{self._passes}/{rank}"
+        return bool(self._store.check([key]) and self._store.get(key) == self._load)
 
     def _count_steps(self, timeout_s: float) -> int:
         updates, passes = self.updates, self._passes + len(self.updates)
