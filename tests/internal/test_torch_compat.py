@@ -1361,9 +1361,10 @@ def test_compiled_code_gets_constants_and_substitutes(monkeypatch):
 
 
 def test_a_generators_state_has_room_for_another():
-    first, second = (torch.Generator().manual_seed(1) for _ in range(2))
-    torch.rand(700, generator=first), torch.rand(3, generator=second)
+    first, second = (torch.Generator().manual_seed(seed) for seed in (1, 2))
+    torch.rand(700, generator=first), torch.randn(3, generator=second)
     both = compat.embed_state(first.get_state(), second.get_state())
+    assert compat.extract_state(first.get_state()) is None
     for generator, state in (first, both), (second, compat.extract_state(both)):
         assert torch.equal(torch.Generator().set_state(state).get_state(), generator.get_state())
 
@@ -1383,6 +1384,10 @@ def test_a_function_can_wait_for_the_start_of_cuda(monkeypatch):
     monkeypatch.setattr(torch.cuda, "_queued_calls", [])
     compat.call_when_cuda_starts(pytest.fail)
     assert [call for call, _ in torch.cuda._queued_calls] == [pytest.fail]
+
+
+def test_the_packages_that_a_mode_sees_have_the_operators():
+    assert all(f.__module__.startswith(compat.SEEN_MODULES) for f in (F.gelu, torch.linalg.norm, torch.special.erf))
 
 
 def test_every_name_has_a_test():

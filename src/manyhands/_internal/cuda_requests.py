@@ -19,7 +19,7 @@ _MISSING_GPU = re.compile(
     r"|no GPUs? |NCCL built in|attribute '_cuda_|ATen_cuda|dummy base class|torch\.cuda\.\w+Tensor|CUDA driver"
     r"|supported gpu backend|CUDAAccelerator|support bf16/gpu|support for cuda devices|'CUDA' backend"
     r"|access accelerator device|requires Ampere|nvidia-smi|NVML|assert .*\.is_cuda"
-    r"|ProcessGroupNCCL|non-CPU accelerator",
+    r"|ProcessGroupNCCL|non-CPU accelerator|at least one CUDA device",
     re.IGNORECASE,
 )
 _EXTENSION = re.compile(

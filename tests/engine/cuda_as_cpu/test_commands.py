@@ -292,6 +292,7 @@ def test_a_script_that_fails_for_want_of_a_gpu_is_told_of_the_flag(tmp_path, wor
         ("torch.utils.cpp_extension", OSError("CUDA_HOME environment variable is not set"), "a CUDA extension"),
         ("library", ImportError("No module named 'pointnet2_cuda'"), "a CUDA extension"),
         ("torch.cuda.graphs", RuntimeError("Tried to instantiate dummy base class CUDAGraph"), "a part of CUDA"),
+        ("torch.distributed", RuntimeError("nccl2 requires at least one CUDA device"), "a part of CUDA"),
         ("library", FileNotFoundError("No such file or directory: 'nvidia-smi'"), "a part of CUDA"),
         ("library", RuntimeError("\"rrelu_cpu\" not implemented for 'Half'"), "a kernel that PyTorch lacks on the CPU"),
         ("library", KeyError("SDPBackend.FLASH_ATTENTION"), ""),

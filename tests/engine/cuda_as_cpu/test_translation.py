@@ -100,6 +100,22 @@ def test_a_copy_of_weights_is_on_their_device(make):
         assert (average := make(x)).to(x.device) is average
 
 
+@pytest.mark.parametrize("make", [lambda x: x, lambda x: torch.zeros_like(x), lambda x: x.data.clone()])
+@pytest.mark.parametrize("steps", [1, 6])
+def test_a_gradient_lies_where_its_weights_do(make, steps):
+    train(model := nn.Linear(3, 2).cuda(), steps)
+    assert (state := make(model.weight.grad)).to(model.weight.device) is state.cuda() is state
+    assert state.cpu() is not state
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_repeated_edits_of_the_copy_of_a_computed_tensor_get_one_warning(is_edited, caplog):
+    state = torch.ones(3).cuda() * 2
+    for _ in range(3):
+        state.cuda().add_(1) if is_edited else state.cuda().add(1)
+    assert [__file__.rpartition("/")[2] in x for x in caplog.messages if "edits a copy" in x] == [True] * is_edited
+
+
 def load_to(location):
     torch.save(torch.ones(2), file := io.BytesIO())
     return torch.load(io.BytesIO(file.getvalue()), map_location=location)
@@ -204,6 +220,20 @@ def test_only_the_script_is_told_of_a_gpu(monkeypatch):
     assert (torch.cuda.is_available(), torch.cuda.device_count()) == (True, 2)
 
 
+def test_a_function_that_the_script_hands_to_a_library_answers_as_to_the_script(monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,5")
+    functions = [torch.cuda.is_available, torch.cuda.device_count, torch.accelerator.device_count]
+    code = compile("[f() for f in pickle.loads(pickle.dumps(functions))]", "/site-packages/library.py", "eval")
+    assert eval(code, {"functions": functions, "pickle": pickle, "__name__": "library"}) == [True, 2, 2]
+
+
+@pytest.mark.skipif(not torch.backends.cuda.is_built(), reason="only a torch for CUDA lists the properties")
+def test_a_device_has_all_properties_and_an_identity_of_its_own():
+    first, second = map(torch.cuda.get_device_properties, (0, "cuda:1"))
+    assert {name for name in dir(torch._C._CudaDeviceProperties) if name[0] != "_"} <= vars(first).keys()
+    assert first.uuid != second.uuid
+
+
 def test_only_the_script_hears_facts_about_cuda():
     facts = "torch.version.cuda, torch.backends.cuda.is_built(), torch.backends.cudnn.version()"
     truth = eval(compile(facts, "/site-packages/library.py", "eval"), {"torch": torch, "__name__": "library"})
@@ -271,7 +301,8 @@ def test_a_seed_of_the_gpu_leaves_the_draws_of_the_host_alone():
         return x, torch.rand(1).item()
 
     first = [torch.rand(1, generator=torch.Generator("cuda").manual_seed(seed)).item() for seed in range(3)]
-    assert [draw(1), draw(2)] == [(first[1], first[0]), (first[2], first[0])]
+    on_host = torch.rand(1, generator=torch.Generator().manual_seed(0)).item()
+    assert [draw(seed) for seed in range(3)] == [(x, on_host) for x in first]
     assert len(set(draw(0))) == 2  # the same seed must not give both the same numbers
     assert isinstance(pickle.loads(pickle.dumps(torch.Generator(device="cuda"))), torch.Generator)
 
@@ -289,7 +320,7 @@ def test_both_generators_resume(seed, reseed):
     torch.set_rng_state(host)
     torch.cuda.set_rng_state(gpu)
     assert draw() == expected
-    assert (expected[1] == torch.rand(1, generator=torch.Generator().manual_seed(1)).item()) == bool(seed)
+    assert expected[1] == torch.rand(1, generator=torch.Generator("cuda").manual_seed(seed)).item()
 
 
 @pytest.mark.wide
@@ -410,12 +441,15 @@ class Placed(nn.Linear):
 
 def train_on(device):
     torch.manual_seed(0)
-    model, losses = nn.DataParallel(Placed(3, 4)).to(device), []
+    model, losses, batches = nn.DataParallel(Placed(3, 4)).to(device), [], torch.randn(8, 5, 3)
+    # The port has one generator, which has to go on as the GPU's does.
+    noise = torch.Generator().manual_seed(1).get_state()
+    torch.cuda.set_rng_state(noise) if device == "cuda" else torch.set_rng_state(noise)
     optimizer, scaler = torch.optim.Adam(model.parameters(), fused=True), torch.amp.GradScaler(device)
-    for _ in range(8):
+    for x in batches:
         optimizer.zero_grad()
         with torch.autocast(device, enabled=device == "cuda"):
-            loss = model(torch.randn(5, 3).to(device), device).square().mean()
+            loss = model(x.to(device), device).square().mean()
         losses.append(loss.detach().cpu())
         scaler.scale(loss).backward()
         scaler.step(optimizer)
@@ -431,7 +465,7 @@ def test_a_translated_loop_is_replayed_whole_and_equals_its_port(acceleration):
     torch.testing.assert_close(actual, train_on("cpu"))
     report = acceleration.report()
     assert (report.native_steps, report.programs, report.divided_steps, report.native_updates) == (8, 1, {}, 7)
-    assert {"devices", "GradScaler", "DataParallel", "fused optimizers", "autocast (as float32)"} == {
+    assert {"devices", "seeds", "GradScaler", "DataParallel", "fused optimizers", "autocast (as float32)"} == {
         *report.translations
     }
 

@@ -119,10 +119,13 @@ def make_traced(traced: Any, value: Any) -> Any:
 
 
 # The state of a CPU's generator, as integers of 32 bits. Torch ignores the upper half of each of the twister's 624
-# words, and two obsolete doubles. A second state's words, position and flags for cached normal values fit in there.
+# words, two obsolete doubles, and some padding. A second state fits in there: its words, the lower half of its seed,
+# its cached normal values, and in one field its position and the flags of those values.
 _WORDS, _SPARE_WORDS = slice(6, 1254, 2), slice(7, 1254, 2)
-_FIELDS, _LEFT, _NEXT = 1264, 2, 4
-_SPARE_FIELDS = {_LEFT: 1254, _NEXT: 1255, 1260: 1258, 1263: 1259}
+_FIELDS, _PACKED = 1264, 1254
+_SPARE_FIELDS = {0: 1255, 1256: 1258, 1257: 1259, 1262: 1261}
+#: The first bit and the mask of each packed field. The first, the number of words left, is never zero.
+_PACKED_FIELDS = {2: (0, 1023), 4: (10, 1023), 1260: (20, 1), 1263: (21, 1)}
 
 
 def _read_state(state: Tensor) -> array.array[int]:
@@ -134,21 +137,24 @@ def _write_state(fields: array.array[int]) -> Tensor:
 
 
 def embed_state(state: Tensor, second: Tensor) -> Tensor:
-    """Return a state that equals the first for torch, and from which `extract_state` returns a second of its seed."""
+    """Return a state that equals the first for torch, and from which `extract_state` returns the second."""
     fields, others = _read_state(state), _read_state(second)
-    if fields == others or len(fields) != _FIELDS:
+    if len(fields) != _FIELDS:
         return state
     fields[_SPARE_WORDS] = others[_WORDS]
+    fields[_PACKED] = sum((others[field] & mask) << bit for field, (bit, mask) in _PACKED_FIELDS.items())
     for field, spare in _SPARE_FIELDS.items():
         fields[spare] = others[field]
     return _write_state(fields)
 
 
-def extract_state(state: Tensor) -> Tensor:
-    """Return the state that is embedded in another, or else that one."""
-    if len(fields := _read_state(state)) != _FIELDS or not fields[_SPARE_FIELDS[_LEFT]]:
-        return state
+def extract_state(state: Tensor) -> Tensor | None:
+    """Return the state that is embedded in another, if there is one."""
+    if len(fields := _read_state(state)) != _FIELDS or not fields[_PACKED]:
+        return None
     fields[_WORDS] = fields[_SPARE_WORDS]
+    for field, (bit, mask) in _PACKED_FIELDS.items():
+        fields[field] = fields[_PACKED] >> bit & mask
     for field, spare in _SPARE_FIELDS.items():
         fields[field] = fields[spare]
     return _write_state(fields)

@@ -4,8 +4,7 @@
     callers      who has made a request, and the counts for the report
     names        the names of CUDA that have no translation
     devices      moves between devices, and the functions that take a device
-    generators   the GPU's random numbers
-    shuffles     the host's shuffles, apart from those
+    generators   the random numbers of the host and of the GPU
     runtime      streams, events, and the properties and memory of devices
     precision    autocast, and dtypes for which only CUDA has kernels
     attention    attention kernels and FlexAttention

@@ -9,8 +9,10 @@ import ctypes
 import functools
 import inspect
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from types import FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
 from torch.compiler import is_compiling
@@ -23,6 +25,9 @@ from manyhands._internal.torch_patches import Patch
 
 #: As the main module, these start the script and are not it.
 _LAUNCHERS = frozenset({"accelerate", "lightning", "lightning_fabric"})
+#: For a patched function, what the script gets when it takes that from its module.
+_for_script: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+_by_name = SimpleNamespace()
 
 
 def count(label: str) -> None:
@@ -31,11 +36,16 @@ def count(label: str) -> None:
         counts[label] += 1
 
 
-def find_caller() -> CodeOwner:
-    """Return whose code has called this package. A library whose module or command was started is the user's."""
+def _find_calling_frame() -> FrameType:
     frame = sys._getframe(1)
     while frame.f_globals.get("__package__") == __package__ and frame.f_back is not None:
         frame = frame.f_back
+    return frame
+
+
+def find_caller() -> CodeOwner:
+    """Return whose code has called this package. A library whose module or command was started is the user's."""
+    frame = _find_calling_frame()
     module, path = get_module_name(frame), frame.f_code.co_filename
     if traced := list_traced_code(frame):
         module, path = next((x for x in traced if not x[0].startswith(f"{__package__}.")), traced[-1])
@@ -57,23 +67,37 @@ def _list_main_packages() -> set[str]:
     return {str(name).partition(".")[0] for name in names} - _LAUNCHERS
 
 
-def answer(label: str, compute: Callable[[], Any] = lambda: None, *, only_script: bool = False) -> Patch:
-    """Return a patch that ignores its arguments. Compiled code keeps the answer that it got first."""
+def answer(label: str, compute: Callable[[], Any] = lambda: None, *, to_others: Any = None) -> Patch:
+    """Return a patch that ignores its arguments. Compiled code keeps the answer that it got first.
+
+    ``to_others(original, …)`` answers all but the script, unless they call a function that the script has handed them.
+    """
     compute_once: Callable[[], Any] = mark_constant(lambda: compute())
+
+    def respond_to_script(*args: Any, **kwargs: Any) -> Any:
+        count(label)
+        return compute_once()
 
     def respond(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if is_script():
-            count(label)
-        elif only_script:
-            return original(*args, **kwargs)
-        return compute_once()
+            return respond_to_script()
+        return compute_once() if to_others is None else to_others(original, *args, **kwargs)
 
-    return handle(respond)
+    def patch(original: Callable[..., Any]) -> Callable[..., Any]:
+        wrapper = handle(respond)(original)
+        if to_others is not None:
+            own = handle(respond_to_script)(original)
+            name = f"{original.__module__}.{original.__name__}".replace(".", "_")
+            own.__module__, own.__qualname__ = __name__, f"_by_name.{name}"  # where pickle finds it
+            _for_script[wrapper] = vars(_by_name).setdefault(name, own)
+        return wrapper
+
+    return patch
 
 
 def tell(answer_to_script: Callable[[], Any], to_others: Any) -> Patch:
     """Return a patch for a question about what there is. Others hear of no GPU even if there is one."""
-    return answer("queries", lambda: answer_to_script() if is_script() else to_others)
+    return answer("queries", answer_to_script, to_others=lambda *args, **kwargs: to_others)
 
 
 def handle(function: Callable[..., Any]) -> Patch:
@@ -203,13 +227,24 @@ def handle_creation(function: Callable[..., Any]) -> ClassSwap:
     return ClassSwap("__call__", function)
 
 
+def _is_named(name: str) -> bool:
+    """Return whether the calling code names an attribute. The compiler's guards read it under any frame, or by eval."""
+    frame = _find_calling_frame()
+    return "__name__" in frame.f_globals and name in (*frame.f_code.co_names, *frame.f_code.co_consts)
+
+
 def answer_attributes(**answers: Callable[[], Any]) -> ClassSwap:
-    """Return a patch of a module that computes these attributes for the script. All others get the module's own."""
+    """Return a patch of a module that computes these attributes for the script. All others get the module's own.
+
+    A function of that module which the script takes answers as to the script, whoever calls it.
+    """
 
     def get_attribute(original: Callable[[str], Any], name: str) -> Any:
         if name in answers and is_script():
             count("queries")
             return answers[name]()
-        return original(name)
+        value = original(name)
+        is_taken = type(value) is FunctionType and value in _for_script and _is_named(name) and is_script()
+        return _for_script[value] if is_taken else value
 
     return ClassSwap("__getattribute__", get_attribute)

@@ -2,27 +2,32 @@
 
 A storage remembers where a move or a factory has put it. Nothing sees the arithmetic in between, so the place of a
 computed tensor is a guess. It counts as on the GPU if it has gradients or comes from a model's step. Any other is
-copied by each move, so that an edit never reaches its source.
+copied by each move, so that an edit never reaches its source. A warning names a line where that guess may matter.
 """
 
 import enum
 import functools
+import logging
 import numbers
+import sys
 from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.compiler import is_compiling
+from torch.utils.weak import WeakTensorKeyDictionary
 
-from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner
+from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner, find_user_frames, format_line
 from manyhands._internal.torch_compat.devices import DEVICE_MODE_PATH
-from manyhands._internal.torch_compat.modes import list_function_modes, without_function_modes
-from manyhands._internal.torch_compat.tensors import has_storage
-from manyhands.engine.cuda_as_cpu import generators, precision, runtime, shuffles
+from manyhands._internal.torch_compat.modes import function_mode_count, list_function_modes, without_function_modes
+from manyhands._internal.torch_compat.tensors import has_storage, tensor_version
+from manyhands.engine.cuda_as_cpu import generators, precision, runtime
 from manyhands.engine.cuda_as_cpu.callers import count, find_caller, is_script
 from manyhands.engine.cuda_as_cpu.collectives import draw_shard
 from manyhands.engine.tape import interception
+
+log = logging.getLogger(__name__)
 
 #: What ``x.device`` returns off the host. Its identity tells ``y.to(x.device)`` from a move to the host.
 SAME_DEVICE = torch.device("cpu")
@@ -30,6 +35,12 @@ SAME_DEVICE = torch.device("cpu")
 TRAINER_DEVICE = torch.device("cpu")
 _PLACE = "_manyhands_place"
 _LAZY = torch.nn.UninitializedParameter, torch.nn.UninitializedBuffer
+_EDITED_COPY = (
+    "%s moves a computed tensor and edits the result. --cuda-as-cpu cannot know where that tensor lies, and so edits a "
+    "copy. If the tensor is on that device already, remove the move."
+)
+_last_copies: Any = WeakTensorKeyDictionary()
+_warned_lines: set[str] = set()
 
 
 class Place(enum.Enum):
@@ -39,8 +50,13 @@ class Place(enum.Enum):
     GPU = enum.auto()
     #: Of a library's new tensors, such as weights. With a GPU, it might have moved them by now.
     UNMOVED = enum.auto()
+    #: Of new tensors that are made like a computed one. Their draws are the GPU's, as that tensor's are.
+    DERIVED = enum.auto()
     #: Of computed tensors.
     UNKNOWN = enum.auto()
+
+
+_UNSURE = Place.DERIVED, Place.UNKNOWN
 
 
 class _Defaults:
@@ -107,6 +123,7 @@ def reset() -> None:
     runtime.current.index = 0
     runtime.current.stream = None
     _Defaults.is_gpu = False
+    _warned_lines.clear()
 
 
 def _mark(x: Any, place: Place) -> Any:
@@ -131,7 +148,7 @@ def _needs_copy(x: Tensor, target: Place) -> bool:
         place = getattr(x.untyped_storage(), _PLACE, Place.UNKNOWN) if has_storage(x) else Place.UNKNOWN
         if target is Place.HOST:
             return place is Place.GPU or (place is not Place.HOST and find_caller() not in FRAMEWORKS)
-        if place is not Place.UNKNOWN:
+        if place not in _UNSURE:
             return place is not Place.GPU
         if isinstance(x, torch.nn.Parameter) and find_caller() not in FRAMEWORKS:
             return False
@@ -159,14 +176,30 @@ def _move(x: Tensor, target: Place, *args: Any, **kwargs: Any) -> Any:
             precision.note_dtype(x.dtype)
     if isinstance(x, _LAZY):
         return _plain_to(x, SAME_DEVICE, *args, **kwargs)
-    if _needs_copy(x, target):
+    if needs_copy := _needs_copy(x, target):
         args, kwargs = args[:2], kwargs | {"copy": True}
     result = _plain_to(x, SAME_DEVICE, *args, **kwargs)
     if result is x:
         return result
+    if needs_copy and not is_compiling() and not function_mode_count() and type(x) is Tensor:
+        _watch_copy(x, result)
     # A library that knows of no GPU may mean the device on which it computes.
     is_unsure = target is Place.HOST and not is_compiling() and find_caller() is CodeOwner.LIBRARY
     return _mark(result, Place.UNMOVED if is_unsure else target)
+
+
+def _watch_copy(x: Tensor, copy: Tensor) -> None:
+    """Warn if a tensor of unknown place is moved again after its last copy was edited: a GPU may have edited it."""
+    is_plain = copy.dtype is x.dtype and has_storage(copy) and not copy.is_inference()
+    if not (is_plain and _get_place(x) in _UNSURE and is_script()):
+        return
+    if (last := _last_copies.get(x)) is not None and tensor_version(last):
+        line = format_line(find_user_frames(sys._getframe()).user)
+        if line not in _warned_lines:
+            _warned_lines.add(line)
+            log.warning(_EDITED_COPY, line)
+    _last_copies[x] = counter = copy.detach()
+    counter.data = torch.empty(0, dtype=x.dtype, device="cpu")  # it keeps the copy's version, but not its memory
 
 
 def move(original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
@@ -206,6 +239,14 @@ def keep_place(original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs:
     return result if result is x or (place := _get_place(x)) is Place.UNKNOWN else _mark(result, place)
 
 
+def create_like(original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a function that makes a tensor where its first argument lies, unless it returns a view of another."""
+    result, place = original(x, *args, **kwargs), _get_place(x)
+    if original.__name__ == "new" and args and isinstance(args[0], Tensor | torch.TypedStorage | torch.UntypedStorage):
+        return result
+    return result if result is x else _mark(result, Place.DERIVED if place is Place.UNKNOWN else place)
+
+
 def cast(dtype: torch.dtype, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Do what `Tensor.half` or `Tensor.bfloat16` does."""
     precision.note_dtype(dtype)
@@ -215,7 +256,7 @@ def cast(dtype: torch.dtype, original: Callable[..., Any], /, *args: Any, **kwar
 def register(original: Callable[..., None], module: Any, /, name: str, *args: Any, **kwargs: Any) -> None:
     """Register a parameter or a buffer. One that was computed lies on the default device."""
     original(module, name, *args, **kwargs)
-    if _is_default_gpu() and _get_place(x := getattr(module, name, None)) is Place.UNKNOWN and not isinstance(x, _LAZY):
+    if _is_default_gpu() and _get_place(x := getattr(module, name, None)) in _UNSURE and not isinstance(x, _LAZY):
         _mark(x, Place.GPU)
 
 
@@ -283,6 +324,19 @@ def wrap_device(original: Any) -> property:
     return property(device)
 
 
+def wrap_grad(original: Any) -> property:
+    """Patch `Tensor.grad`. What the script reads lies where its tensor does."""
+
+    def grad(x: Tensor) -> Any:
+        own = original.__get__(x)
+        if own is None or is_compiling() or not is_script():
+            return own
+        place = _get_place(x)
+        return own if place in _UNSURE else _mark(own, place)
+
+    return property(grad, original.__set__, original.__delete__)
+
+
 def wrap_trainer_device(original: property) -> property:
     """Patch the property that names a trainer's device."""
 
@@ -298,7 +352,7 @@ def wrap_factory(original: Callable[..., Any]) -> Callable[..., Any]:
     name = original.__name__
     may_alias = name in ("as_tensor", "asarray") or name.startswith("sparse")
     draws = name.removesuffix("_like") in ("rand", "randn", "randint", "randperm", "normal")
-    create_on_host = functools.partial(shuffles.draw_on_host, original) if draws else original
+    create_on_host = functools.partial(generators.draw_on_host, original) if draws else original
 
     @functools.wraps(original)
     def create(*args: Any, **kwargs: Any) -> Any:
@@ -308,9 +362,9 @@ def wrap_factory(original: Callable[..., Any]) -> Callable[..., Any]:
         device = kwargs.get("device")
         if device is None and args and isinstance(args[0], Tensor) and not (may_alias and _is_default_gpu()):
             is_on_host = draws and _get_place(args[0]) in (Place.HOST, Place.UNMOVED)
-            if draws and generators.own and not is_on_host:
-                generators.add_own(kwargs)
-            return keep_place(create_on_host if is_on_host else original, *args, **kwargs)
+            return (keep_place if may_alias or draws else create_like)(
+                create_on_host if is_on_host else original, *args, **kwargs
+            )
         if device is None and not _is_default_gpu():
             if any(isinstance(x, Tensor) for x in (*args, *kwargs.values())):
                 return original(*args, **kwargs)
@@ -325,8 +379,6 @@ def wrap_factory(original: Callable[..., Any]) -> Callable[..., Any]:
             return _mark(result, Place.HOST if isinstance(device, str) and is_script() else Place.UNMOVED)
         if device is not None:
             kwargs["device"] = SAME_DEVICE
-        if draws and generators.own:
-            generators.add_own(kwargs)
         result = original(*args, **kwargs)
         return result.cuda() if may_alias else _mark(result, Place.GPU)
 
@@ -336,15 +388,15 @@ def wrap_factory(original: Callable[..., Any]) -> Callable[..., Any]:
 def wrap_draw(original: Callable[..., Any]) -> Callable[..., Any]:
     """Patch a random function of a tensor. A computed one counts as the GPU's, unless it is overwritten."""
     is_in_place = original.__name__.endswith("_")
-    host_places = (Place.HOST, Place.UNMOVED, *[Place.UNKNOWN] * is_in_place)
 
     @functools.wraps(original)
     def draw(*args: Any, **kwargs: Any) -> Any:
         if args and is_in_place and type(args[0]).__name__ == "DTensor":
             return draw_shard(original, *args, **kwargs)
-        is_on_host = args and not is_compiling() and _get_place(args[0]) in host_places
-        if is_on_host and find_caller() is not CodeOwner.MANYHANDS:
-            return shuffles.draw_on_host(original, *args, **kwargs)
+        place = _get_place(args[0]) if args and not is_compiling() else Place.GPU
+        is_overwritten = is_in_place and place is Place.UNKNOWN and not interception.is_result(args[0])
+        if (is_overwritten or place in (Place.HOST, Place.UNMOVED)) and find_caller() is not CodeOwner.MANYHANDS:
+            return generators.draw_on_host(original, *args, **kwargs)
         return original(*args, **kwargs)
 
     return draw
@@ -353,7 +405,7 @@ def wrap_draw(original: Callable[..., Any]) -> Callable[..., Any]:
 def create_sampler(original: Callable[..., None], self: Any, /, *args: Any, **kwargs: Any) -> None:
     """Initialize a ``WeightedRandomSampler``, whose weights are the host's."""
     original(self, *args, **kwargs)
-    if _get_place(self.weights) is Place.UNKNOWN:
+    if _get_place(self.weights) in _UNSURE:
         _mark(self.weights, Place.HOST)
 
 
@@ -408,4 +460,5 @@ def create_generator(original: Callable[..., Any], /, device: Any = "cpu") -> An
     """Do what `torch.Generator` does."""
     if is_gpu(device):
         count("generators")
-    return original(to_cpu(device))
+    is_scripts_gpu = device is SAME_DEVICE and is_script()
+    return generators.GpuGenerator() if is_gpu(device) or is_scripts_gpu else original(device)

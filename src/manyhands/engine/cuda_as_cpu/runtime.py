@@ -7,6 +7,7 @@ import shutil
 import sys
 import threading
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, Self
@@ -25,6 +26,18 @@ from manyhands.engine.cuda_as_cpu.callers import count, find_caller, is_script
 CAPABILITY = 8, 0
 #: Versions that go together, and with which scripts find all that they ask for.
 CUDA_VERSION, CUDNN_VERSION, NCCL_VERSION = "12.8", 91002, (2, 27, 5)
+#: The properties that mean nothing on a CPU. They are an A100's, which has that capability.
+_LIMITS = {
+    "L2_cache_size": 40 * 2**20,
+    "clock_rate": 1_410_000,
+    "max_threads_per_block": 1024,
+    "memory_bus_width": 5120,
+    "memory_clock_rate": 1_215_000,
+    "regs_per_multiprocessor": 65_536,
+    "shared_memory_per_block": 48 * 1024,
+    "shared_memory_per_block_optin": 163 * 1024,
+    "shared_memory_per_multiprocessor": 164 * 1024,
+}
 _NOTICE_VARIABLE = "MANYHANDS_GPU_UNUSED"
 
 
@@ -172,11 +185,12 @@ def count_devices() -> int:
 
 def get_properties(original: Any, /, device: Any = None) -> Any:
     """Do what `torch.cuda.get_device_properties` does. Torch's compiler expects the error that there is no GPU."""
-    return _describe_device() if is_script() or find_caller() not in FRAMEWORKS else original(device)
+    index = current.index if (given := _get_index(device)) is None else given
+    return _describe_device(index) if is_script() or find_caller() not in FRAMEWORKS else original(device)
 
 
 @mark_constant
-def _describe_device() -> Any:
+def _describe_device(index: int) -> Any:
     count("queries")
     major, minor = CAPABILITY
     return SimpleNamespace(
@@ -189,6 +203,13 @@ def _describe_device() -> Any:
         warp_size=32,
         is_integrated=0,
         is_multi_gpu_board=0,
+        gcnArchName=get_processor_name(),
+        uuid=uuid.UUID(int=index),
+        xcc_count=0,
+        pci_domain_id=0,
+        pci_bus_id=index,
+        pci_device_id=0,
+        **_LIMITS,
     )
 
 

@@ -42,7 +42,6 @@ from manyhands.engine.cuda_as_cpu import (
     parallel,
     precision,
     runtime,
-    shuffles,
 )
 from manyhands.engine.cuda_as_cpu.callers import (
     ClassSwap,
@@ -58,7 +57,6 @@ from manyhands.engine.cuda_as_cpu.callers import (
     tell,
 )
 from manyhands.engine.cuda_as_cpu.devices import to_cpu
-from manyhands.engine.cuda_as_cpu.generators import get_generator
 
 
 class Translation(NamedTuple):
@@ -80,7 +78,7 @@ def _set_defaults(original: Callable[..., Any], dtype: torch.dtype, /) -> None:
 
 
 def _fact(compute: Callable[[], Any]) -> Patch:
-    return answer("queries", compute, only_script=True)
+    return answer("queries", compute, to_others=lambda original, *args, **kwargs: original(*args, **kwargs))
 
 
 def _list_dtypes() -> set[torch.dtype]:
@@ -125,7 +123,7 @@ _SUBSTITUTES = {
 _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     # Devices
     (
-        "torch torch.fft torch.nested",
+        "torch torch.fft torch.nested torch.utils.data.dataset",  # the last has taken one for `random_split`
         _FACTORIES,
         replace_builtin(devices.wrap_factory),
     ),
@@ -136,7 +134,9 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     (_TENSOR, "type", handle(devices.change_type)),
     (_TENSOR, "type_as", handle(devices.move_like)),
     (_TENSOR, "clone __deepcopy__ contiguous float double long int bool", handle(devices.keep_place)),
+    (_TENSOR, "new", handle(devices.create_like)),
     (_TENSOR, "device", devices.wrap_device),
+    (_TENSOR, "grad", devices.wrap_grad),
     (_TENSOR, "get_device", handle(devices.get_index)),
     (
         "torch.nn.parameter:UninitializedTensorMixin",
@@ -168,6 +168,7 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
         "get_device_module",
         keep_inner(convert("queries", device=lambda x: "cuda" if x is None and is_script() else x)),
     ),
+    ("torch", "accelerator", answer_attributes()),
     ("torch", "version", answer_attributes(cuda=lambda: runtime.CUDA_VERSION)),
     (f"torch.backends.cuda {_CUDNN}", "is_built is_available", _fact(lambda: True)),
     (_CUDNN, "version", _fact(lambda: runtime.CUDNN_VERSION)),
@@ -231,19 +232,21 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     ),
     # Random numbers
     ("torch", "Generator", handle_creation(devices.create_generator)),
-    ("torch", "cuda", answer_attributes(default_generators=lambda: (generators.separate(),) * runtime.count_devices())),
-    ("torch", "bernoulli multinomial poisson", replace_builtin(devices.wrap_draw)),
-    (_TENSOR, "random_ uniform_ normal_ bernoulli_ exponential_ bernoulli multinomial", devices.wrap_draw),
+    ("torch", "cuda", answer_attributes(default_generators=lambda: (generators.GPU,) * runtime.count_devices())),
+    ("torch torch.random", "default_generator", lambda _: generators.HOST),
+    ("torch", "bernoulli binomial multinomial poisson", replace_builtin(devices.wrap_draw)),
+    (_TENSOR, "random_ uniform_ normal_ bernoulli_ exponential_ cauchy_ geometric_ log_normal_", devices.wrap_draw),
+    (_TENSOR, "bernoulli multinomial", devices.wrap_draw),
     ("torch.utils.data:WeightedRandomSampler", "__init__", handle(devices.create_sampler)),
-    ("torch:Generator", "manual_seed", handle(shuffles.set_seed)),
-    ("torch torch.random", "get_rng_state", handle(shuffles.get_state)),
-    ("torch torch.random", "set_rng_state", handle(shuffles.set_state)),
-    (_RANDOM, "seed seed_all", answer("seeds", lambda: generators.separate().seed() and None)),
-    (_RANDOM, "manual_seed manual_seed_all", handle(generators.set_seed)),
-    (_RANDOM, "initial_seed", answer("seeds", lambda: get_generator().initial_seed())),
-    (_RANDOM, "get_rng_state", answer("seeds", generators.get_state)),
-    (_RANDOM, "get_rng_state_all", answer("seeds", lambda: [generators.get_state()])),
-    (_RANDOM, "set_rng_state", handle(generators.set_state)),
+    ("torch:Generator", "manual_seed", handle(generators.set_seed)),
+    ("torch torch.random", "get_rng_state", handle(generators.get_state)),
+    ("torch torch.random", "set_rng_state", handle(generators.set_state)),
+    (_RANDOM, "seed seed_all", answer("seeds", lambda: generators.GPU.seed() and None)),
+    (_RANDOM, "manual_seed manual_seed_all", handle(generators.set_gpu_seed)),
+    (_RANDOM, "initial_seed", answer("seeds", generators.get_gpu_seed)),
+    (_RANDOM, "get_rng_state", answer("seeds", generators.GPU.get_state)),
+    (_RANDOM, "get_rng_state_all", answer("seeds", lambda: [generators.GPU.get_state()])),
+    (_RANDOM, "set_rng_state", handle(generators.set_gpu_state)),
     # Precision and kernels
     ("torch:autocast", "__init__", handle(precision.create)),
     ("torch:autocast", "__enter__", handle(precision.enter)),
@@ -367,7 +370,6 @@ def translate_cuda() -> contextlib.ExitStack:
                 devices.reset,
                 precision.reset,
                 precision.hooks.remove,
-                generators.own.clear,
                 cuda_requests.counts.clear,
             ):
                 undo.callback(reset)
@@ -375,7 +377,7 @@ def translate_cuda() -> contextlib.ExitStack:
             patches.enter_context(explain_cuda_errors())
             patches.enter_context(runtime.report_unused_gpu())
             load_factory_tables()
-            shuffles.host.set_state(torch.get_rng_state())
+            patches.enter_context(generators.separate())
             precision.hooks.register()
             patcher = _Patcher(patches)
             for name in filter(
