@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import copy
 import functools
 import warnings
 
@@ -219,9 +220,25 @@ def write_through_numpy(p, state, step):
     memory *= 0.5
 
 
+def swap(p, state, step):
+    torch.utils.swap_tensors(state["m"], state["m"] * 0.9 + p.grad)
+    p.sub_(state["m"])
+
+
+def export(p, state, step):
+    torch.to_dlpack(state["m"] * 0.9)
+
+
+def take_memory(p, state, step):
+    p.sub_(state["m"].set_(state["m"] * 0.9 + p.grad))
+
+
 @pytest.mark.parametrize(
     ("rule", "name"),
     [
+        (swap, "uses swap_tensors"),
+        (export, "uses _to_dlpack"),
+        (take_memory, "uses take_memory"),
         (gather, "uses torch.distributed"),
         (compile_later, "uses compile"),
         (use_a_thread, "uses concurrent"),
@@ -258,3 +275,32 @@ def test_accelerate_replays_an_optimizer_with_a_schedule(runs):
     torch.testing.assert_close(weight, fit(False)[0])
     assert updates == 9
     assert runs
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda x: nn.Parameter(x).data,
+        lambda x: torch.Tensor(x),
+        lambda x: torch.autograd.Variable(x),
+        lambda x: x.new(x),
+        lambda x: copy.copy(x),
+    ],
+)
+def test_a_constructor_gets_the_value_of_a_deferred_result(wrap):
+    def rule(p, state, step):
+        state["m"] = wrap(state["m"] * 0.5 + p.grad)
+        p.sub_(state["m"])
+
+    def train_model():
+        torch.manual_seed(0)
+        optimizer = Rule((model := nn.Linear(3, 3)).parameters(), rule)
+        for _ in range(STEPS):
+            model(torch.ones(3)).sum().backward()
+            optimizer.step()
+        return model.weight
+
+    expected = train_model()
+    with mh.accelerate() as handle:
+        torch.testing.assert_close(train_model(), expected)
+    assert handle.report().native_updates

@@ -28,6 +28,13 @@ STEP_HOOK_ATTRIBUTES = tuple(map(find_name, _STEP_HOOKS))
 SET_GRAD_ENABLED = find("_C._set_grad_enabled")
 #: The modules that work on tensors where no function mode sees it.
 UNSEEN_MODULES = "torch.distributed", "torch._C._distributed", "torch._dynamo", "torch.jit._", "torch.multiprocessing"
+#: The packages whose code reaches tensors only through calls that a mode sees.
+SEEN_MODULES = (
+    *("torch.optim", "torch.nn", "torch.functional", "torch.autograd", "torch.foreach", "torch.amp", "torch.compiler"),
+    *("torch._compile", "torch.random", "torch.cuda", "torch.backends", "torch.utils._foreach_utils"),
+    *("torch._tensor", "torch._utils", "torch._lowrank", "torch._C._nn", "torch._C._linalg", "torch._C._special"),
+    *("torch._C._fft", "torch.utils._contextlib"),
+)
 #: The attribute that `mark_stepped` sets.
 STEPPED_FLAG = "_opt_called"
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from manyhands._internal.torch_compat.optimizers import UNSEEN_MODULES
+from manyhands._internal.torch_compat.optimizers import SEEN_MODULES, UNSEEN_MODULES
 
 _VALUES = Tensor, numbers.Number, np.generic, np.ufunc, str, bytes, type(None), torch.dtype, torch.device
 _KNOWN_PACKAGES = sys.stdlib_module_names | {"torch", "numpy"}
@@ -85,12 +85,23 @@ def _is_unseen(x: Any) -> bool:
         return False
     if _is_known(x):
         is_hidden = _get_module(x).startswith(_UNSEEN) and not name.startswith("is_")
+        is_hidden = is_hidden or (bool(name) and _may_bypass_modes(x, name))
         return is_hidden or name in _UNSEEN_FUNCTIONS or isinstance(x, _UNSEEN_TYPES)
     if isinstance(x, FunctionType):
-        return not all(name in sys.modules for name in _list_imports(x))
+        moves_memory = any("set_" in code.co_names for code in _iter_code(x.__code__))  # no mode sees `Tensor.set_`
+        return moves_memory or not all(name in sys.modules for name in _list_imports(x))
     # What is left is an extension, unless Python defines it.
     path = getattr(sys.modules.get(_get_module(x)), "__file__", None) or ".py"
     return bool(name) or not path.endswith((".py", ".pyc"))
+
+
+def _may_bypass_modes(function: Any, name: str) -> bool:
+    """Return whether a function of torch may do so. Only operators, questions and a few packages are known not to."""
+    module = _get_module(function)
+    if module.partition(".")[0] != "torch" or module.startswith(SEEN_MODULES) or isinstance(function, MethodType):
+        return False
+    is_operator = module == "torch" and not isinstance(getattr(function, "__self__", None), ModuleType)
+    return not (is_operator or name.lstrip("_").startswith(("is", "get_", "set_grad", "group_tensors")))
 
 
 def _list_imports(function: FunctionType) -> list[str]:
