@@ -96,6 +96,13 @@ def assert_as_torch(dataset, **options):
     assert read_all(loader, mh.accelerate) == read_all(loader, contextlib.nullcontext)
 
 
+def test_a_script_for_a_gpu_gets_torchs_batches(vision, batches):
+    crop = [("RandomCrop", {"size": 6}), ("RandomHorizontalFlip", {})]
+    loader = DataLoader(make_dataset(vision, "CIFAR100", compose(vision, False, crop, "ToTensor", [])), 8, shuffle=True)
+    assert read_all(loader, lambda: mh.accelerate(cuda_as_cpu=True)) == read_all(loader, contextlib.nullcontext)
+    assert [verdict is not None for verdict in batches._verdicts.values()] == [True]
+
+
 @pytest.mark.parametrize("is_checked", [True, False], ids=["checked", "one sample checked"])
 def test_generated_transforms_give_torchs_batches(vision, batches, is_checked, monkeypatch):
     monkeypatch.setattr(batches, "CHECKED_SAMPLES", 16 if is_checked else 1)  # so that no check hides a fault

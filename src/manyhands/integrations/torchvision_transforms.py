@@ -14,7 +14,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from PIL import Image
 from torch import Tensor, nn
 
-from manyhands._internal.draws import fork_generator, get_generator
+from manyhands._internal.draws import GENERATOR, fork_generator, get_generator
 from manyhands._internal.torch_compat.modules import has_call_hooks, has_global_module_hooks
 
 _V1, _V2 = "torchvision.transforms.transforms", "torchvision.transforms.v2."
@@ -130,7 +130,8 @@ class _Draws:
         self._state: Tensor | None = None
         self._taken = 0
         if count:
-            state = get_generator().get_state()
+            source = get_generator()  # --cuda-as-cpu gives the host's draws another default
+            state = (torch.default_generator if source is GENERATOR else source).get_state()
             self._floats = torch.rand(samples, count)
             # Otherwise another thread has drawn in between, so no order has to be kept.
             if torch.equal(self._floats, torch.rand(samples, count, generator=fork_generator(state))):
