@@ -84,7 +84,7 @@ def answer(label: str, compute: Callable[[], Any] = lambda: None, *, to_others: 
         return compute_once() if to_others is None else to_others(original, *args, **kwargs)
 
     def patch(original: Callable[..., Any]) -> Callable[..., Any]:
-        wrapper = handle(respond)(original)
+        wrapper: Callable[..., Any] = handle(respond)(original)
         if to_others is not None:
             own = handle(respond_to_script)(original)
             name = f"{original.__module__}.{original.__name__}".replace(".", "_")

@@ -13,8 +13,7 @@ from typing import Any
 import torch
 from torch import Generator, Tensor
 
-from manyhands._internal.draws import GENERATOR as GPU
-from manyhands._internal.draws import get_generator
+from manyhands._internal.draws import GENERATOR, get_generator
 from manyhands._internal.torch_compat.contexts import (
     is_in_backward,
     is_in_custom_function,
@@ -25,6 +24,7 @@ from manyhands._internal.torch_compat.devices import embed_state, extract_state
 from manyhands._internal.torch_compat.modes import without_dispatch_modes, without_function_modes
 from manyhands.engine.cuda_as_cpu.callers import count, is_script
 
+GPU = GENERATOR
 HOST = Generator()
 #: The twister uses only the lower 32 bits of a seed.
 _SCRAMBLE = 0x9E3779B9
@@ -34,9 +34,11 @@ class GpuGenerator(Generator):
     """A script's own generator for the GPU. Its seeds are scrambled in the same way."""
 
     def manual_seed(self, seed: int) -> Generator:
+        """Start from a seed."""
         return super().manual_seed(_scramble(seed))
 
     def initial_seed(self) -> int:
+        """Return the seed as it was given."""
         return super().initial_seed() ^ _SCRAMBLE
 
 

@@ -61,9 +61,10 @@ class NcclCommunicator(TorchCommunicator):
         )
         options = dist.ProcessGroupNCCL.Options()
         set_options_timeout(options, WATCHDOG_TIMEOUT)
-        if dist.ProcessGroupNCCL is not getattr(dist, "ProcessGroupNCCL2", None):
+        connects_at_once = dist.ProcessGroupNCCL is getattr(dist, "ProcessGroupNCCL2", None)
+        if not connects_at_once:
             return dist.ProcessGroupNCCL(self._store, self.rank, self.size, options)
-        # That of torch 2.16 connects at once, and without a device would guess one from the rank in this group.
+        # As in torch 2.16. Without a device, it would guess one from the rank in this group.
         self._wait_before_connecting()
         return dist.ProcessGroupNCCL(self._store, self.rank, self.size, options, device_id=self._device)
 
