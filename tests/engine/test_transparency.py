@@ -5,6 +5,7 @@ import functools
 import gc
 import os
 import pickle
+import re
 import signal
 import subprocess
 import sys
@@ -180,7 +181,7 @@ def test_a_training_is_native_without_any_one_shortcut(name, monkeypatch):
 
 def test_each_shortcut_has_a_switch_a_program_and_a_line_in_the_manual():
     paths = set((ROOT / "src").rglob("*.py")) - {ROOT / "src/manyhands/_internal/shortcuts.py"}
-    source = "".join(text for path in paths if "abled" in (text := path.read_text(encoding="utf-8")))
+    source = "".join(text for path in paths if re.search("abled|run_pass", text := path.read_text(encoding="utf-8")))
     manual = (ROOT / "docs/engine.md").read_text(encoding="utf-8")
     assert [name for name in shortcuts.SHORTCUTS if f'"{name}"' not in source or f"| `{name}` |" not in manual] == []
     assert list(CASES) == list(shortcuts.SHORTCUTS)

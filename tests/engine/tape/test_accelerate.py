@@ -409,7 +409,7 @@ def test_one_program_serves_all_lengths_after_the_first():
 
 def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
     logs, log_class = [], log.CallLog
-    monkeypatch.setattr("manyhands.engine.tape.follow.step.CallLog", lambda x: logs.append(None) or log_class(x))
+    monkeypatch.setattr("manyhands.engine.tape.follow.step.CallLog", lambda *x: logs.append(None) or log_class(*x))
     train(lambda *args: (loss := plain(*args)).grad_fn and loss, accelerates=True, steps=100)
     assert 3 < len(logs) < 12
 

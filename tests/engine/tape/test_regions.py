@@ -255,7 +255,7 @@ def test_activations_live_until_backward_unless_they_are_checkpointed(is_checkpo
     storages, plan_move = weakref.WeakSet(), Executable.plan_move
 
     def plan_noted_move(program, own, tensors):
-        allocated = w.each(torch.Tensor.untyped_storage, w.list_of(*map(program.plan_holder, tensors)))
+        allocated = w.each(torch.Tensor.untyped_storage, w.list_of(*map(program.plan_holder, program.results)))
         return w.do(plan_move(program, own, tensors), w.call(storages.update, allocated))
 
     monkeypatch.setattr(Executable, "plan_move", plan_noted_move)
