@@ -154,9 +154,10 @@ def second_derivative(device):
         yield loss, x.grad
 
 
-def adversaries(device):
+def adversaries(device, layers=0):
     generator = nn.Sequential(perceptron(device, nn.BatchNorm1d(32)), nn.Linear(4, 8)).to(device)
     critic = perceptron(device, nn.BatchNorm1d(32), nn.Dropout(0.25))
+    generator.extend(nn.Linear(8, 8, device=device) for _ in range(layers))
     first, second = (torch.optim.SGD(x.parameters(), 0.01, momentum=0.5) for x in (critic, generator))
     for _ in itertools.count():
         critic.zero_grad()
@@ -168,6 +169,10 @@ def adversaries(device):
         (loss := F.softplus(-critic(fake)).mean()).backward()
         second.step()
         yield real, loss, fake, copy.deepcopy([x.state_dict() for x in (critic, generator)])
+
+
+def long_adversaries(device):
+    yield from adversaries(device, 40)
 
 
 def outside_draws(device):
@@ -222,6 +227,6 @@ TRAININGS = {
     for f in (
         *(classify, batch_norm, one_cycle, cyclic_momentum, recurring_shapes, long_forward, accumulate),
         *(accumulate_into_zeros, keep_gradients, scale_losses, bfloat16, lstm, gru, attention, second_derivative),
-        *(adversaries, outside_draws, read_and_branch, evaluate, embed),
+        *(adversaries, long_adversaries, outside_draws, read_and_branch, evaluate, embed),
     )
 }

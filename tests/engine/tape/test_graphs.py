@@ -80,7 +80,14 @@ def assert_replayed(report, misses=0):
 
 
 #: How many steps may stay with torch while the engine learns what varies.
-MISSES = {"lstm": 4, "second_derivative": 1, "adversaries": 4, "outside_draws": 3, "read_and_branch": 2}
+MISSES = {
+    "lstm": 4,
+    "second_derivative": 1,
+    "adversaries": 4,
+    "long_adversaries": 4,
+    "outside_draws": 3,
+    "read_and_branch": 2,
+}
 
 
 @pytest.mark.parametrize("name", TRAININGS)

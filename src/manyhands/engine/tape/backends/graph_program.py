@@ -60,8 +60,6 @@ class GraphProgram(Interpreter):
         self._mirrors: dict[Any, list[tuple[list[Tensor], list[int]]]] = {}
         self._launches: list[Launch] = []
         self._draw: Any = None
-        #: A forward pass has nothing after its last pause.
-        self._last_segment = self.parts[max(len(self.parts) - 2, 0)][-1]
         self._last_launch = max((number for number, x in enumerate(self.segments) if x.calls), default=0)
         self._is_passed_out = False
         self.arena_B = self._measure_peak_B()
@@ -130,10 +128,10 @@ class GraphProgram(Interpreter):
             self._draw.apply_to(self.arena.generator)
             self._draw = None
         self._launches[number]()
-        if self._passed_out and number == self._last_segment:
-            self._copy(self._passed_out, into_pool=False)
-            self._is_passed_out = True
         if number == self._last_launch:
+            if self._passed_out:
+                self._copy(self._passed_out, into_pool=False)
+                self._is_passed_out = True
             self._gpu.meter.end()
 
     def _begin_run(self) -> None:
