@@ -228,6 +228,14 @@ def differentiate_twice(loop, a, b):
     return torch.autograd.grad(slope.sum(), a, create_graph=True)[0]
 
 
+def differentiate_parts(loop, a, b):
+    if not a.requires_grad:
+        return b
+    parts = a[:, :2] * 2, a[:, 2:].sin()
+    first, second = torch.autograd.grad(loop.model.second(torch.cat(parts, 1)).tanh().sum(), parts, create_graph=True)
+    return b * loop.keep(first).sum(1, keepdim=True) + loop.keep(second)[:, :1]
+
+
 def reseed(loop, a, b):
     y = F.dropout(a, 0.5)
     torch.manual_seed(loop.step)
@@ -597,7 +605,7 @@ OPERATIONS = {
     **{f.__name__: f for f in (scale_by_variable, filter_modes)},
     **{f.__name__: f for f in (write_through_view, change_behind_view, convolve_and_change, fill_buffer)},
     **{f.__name__: f for f in (update_average, hook_tensor, hook_module, hook_parameter, change_input)},
-    **{f.__name__: f for f in (differentiate, differentiate_output, differentiate_twice, reseed)},
+    **{f.__name__: f for f in (differentiate, differentiate_output, differentiate_twice, differentiate_parts, reseed)},
     "pass twice": pass_twice,
     "tensors as numbers": lambda loop, a, b: a * b.new_full((1,), loop.gate[0]) + b[:, : torch.tensor(1)],
     "offset": lambda loop, a, b: a + loop.offset,

@@ -63,7 +63,14 @@ places = st.sampled_from(["thread", *CONTEXTS]) | st.just("thread")
 any_operation = st.sampled_from(list(OPERATIONS))
 #: Operations that end a region.
 CUTS = ["function", "hook_tensor", "mask", "checkpointed block", "hook_earlier", "change_after_region", "read all"]
-DERIVATIVES = ["differentiate", "differentiate_output", "differentiate_twice", "keep", "pass twice"]
+DERIVATIVES = [
+    "differentiate",
+    "differentiate_output",
+    "differentiate_twice",
+    "differentiate_parts",
+    "keep",
+    "pass twice",
+]
 REWRITTEN = [
     "count in inference",
     "count distinct",

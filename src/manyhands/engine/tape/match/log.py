@@ -145,6 +145,7 @@ class _CallOperators:
     operands: set[int] = field(default_factory=set)
     #: The base slots that they have written.
     writes: set[int] = field(default_factory=set)
+    differentiates: bool = False
     are_deferrable: bool = True
     generator: torch.Generator | None = None
     estimates: list[tuple[float, float]] = field(default_factory=list)
@@ -253,6 +254,7 @@ class CallLog(EagerDispatchMode):
         else:
             bases = self.transcript.find_bases(call)
             self._operators = _CallOperators(bases, {base for base in bases if base < call.first_slot})
+            self._operators.differentiates = func is torch.autograd.grad
         self.is_in_call = True
         try:
             with repeat_draws(state):
@@ -478,7 +480,9 @@ class CallLog(EagerDispatchMode):
         self._tensors[id(x)] = weakref.ref(x), number
         bases = self._find_bases(x)
         if is_result and bases:
-            if len(bases := [base for base in bases if base in self._operators.bases]) != 1:
+            # The derivatives by the parts of a ``cat`` are views of one new tensor.
+            is_sibling = self._operators.differentiates and len(bases) == 1
+            if not is_sibling and len(bases := [base for base in bases if base in self._operators.bases]) != 1:
                 raise UnrecordableStep("a call returns a view of one of several tensors that share memory")
             return self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), bases[0]))
         if any(slots[base].role is SlotRole.RESULT for base in bases):
