@@ -21,6 +21,7 @@ from manyhands._internal.graph_switch import turn_graphs_on
 from manyhands._internal.torch_compat.modes import list_function_modes
 from manyhands.engine.tape.follow import boundaries
 from manyhands.engine.tape.ir import functions
+from manyhands.engine.tape.match import device_calls
 from manyhands.engine.tape.policy import loops as loop_policy
 from manyhands.engine.tape.replay import recording
 from tests import guards
@@ -147,7 +148,8 @@ def check_loop(plain, *, checks=False, appears=False, unrolls=False, **descripti
         objects = () if appears or "rebinding" in description else (loop.model, loop.large, loop.optimizer)
         any_batch = mock.patch.object(boundaries, "MIN_FEATURE_ELEMENTS", 1)
         rounds = mock.patch.object(loop_policy, "MAX_ROUNDS", 1 + unrolls)
-        with context, any_batch, rounds, without_budget(), mh.accelerate(*objects) as acceleration:
+        launches = mock.patch.object(device_calls, "PART_S", 3 * device_calls.MIN_OPERATOR_S if unrolls else 1)
+        with context, any_batch, rounds, launches, without_budget(), mh.accelerate(*objects) as acceleration:
             actual = loop.run()
     finally:
         expected = json.loads(plain.stdout.readline())
