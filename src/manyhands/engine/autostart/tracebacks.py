@@ -51,6 +51,7 @@ def hide_engine_frames(error: BaseException) -> None:
     kept: list[TracebackType] = []
     entry = error.__traceback__
     last: TracebackType | None = None
+    is_in_dispatch = False
     while entry is not None:
         module = str(entry.tb_frame.f_globals.get("__name__"))
         if module.startswith(_SHOWN_PACKAGE) or not module.startswith(_HIDDEN_PACKAGES):
@@ -62,7 +63,8 @@ def hide_engine_frames(error: BaseException) -> None:
                 del kept[-1:]
             elif kept and kept[-1].tb_frame.f_code is handle_torch_function.__code__ and kept[-1].tb_next is entry:
                 del kept[-2:]  # the function of torch that has called the mode, which calls it again
-            if entry.tb_frame.f_code.co_name == "__torch_dispatch__" and _passes_call_on(entry):
+            is_in_dispatch |= entry.tb_frame.f_code.co_name == "__torch_dispatch__"
+            if is_in_dispatch and _passes_call_on(entry):
                 break  # only the operator follows
         entry = entry.tb_next
     is_ours = last is not None and last.tb_next is None and not _passes_call_on(last)

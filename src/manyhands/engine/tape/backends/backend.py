@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.defer import costs
 from manyhands.engine.tape.defer.inputs import StepInputs
 from manyhands.engine.tape.defer.weights import StepWeights
@@ -27,7 +27,7 @@ class Number(NamedTuple):
 
 
 class ProgramMemory(NamedTuple):
-    """Where the buffers of a program lie, other than in its arena. See `Program`."""
+    """Where the buffers of a program lie, other than in its arena. See `BackendProgram`."""
 
     kept: Collection[ProgramBuffer] = ()
     movable: Collection[ProgramBuffer] = ()
@@ -110,7 +110,7 @@ class Backend(abc.ABC):
         threads: int,
         sizes: Sequence[int] | None = None,
         stage_ends: Collection[Instruction] = (),
-    ) -> Program:
+    ) -> BackendProgram:
         """Return the program of those instructions, bound to ``sizes`` if there are any."""
 
     # -- timing ----------------------------------------------------------------------------------------------------

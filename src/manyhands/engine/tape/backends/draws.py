@@ -12,7 +12,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat.modes import without_dispatch_modes, without_function_modes
 from manyhands.engine.tape.backends.gpu import Gpu
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.ir.calls import Transcript
 from manyhands.engine.tape.ir.reasons import Reason, UnrecordableStep
 
@@ -58,7 +58,9 @@ class ReservedDraws:
     ``on_change`` is called if they do not.
     """
 
-    def __init__(self, gpu: Gpu, transcript: Transcript, program: Program, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, gpu: Gpu, transcript: Transcript, program: BackendProgram, on_change: Callable[[], None]
+    ) -> None:
         self._gpu = gpu
         self._transcript = transcript
         self._program = program

@@ -17,7 +17,7 @@ from manyhands._internal.torch_compat.kernels import foreach_copy_
 from manyhands._internal.torch_compat.modes import without_modes
 from manyhands.engine.tape.backends.backend import ProgramMemory
 from manyhands.engine.tape.backends.gpu import Gpu
-from manyhands.engine.tape.backends.interpreted import Interpreter, Segment, make_tensor
+from manyhands.engine.tape.backends.interpreted import CallSequence, Interpreter, make_tensor
 from manyhands.engine.tape.backends.pool import GraphPool, Launch
 from manyhands.engine.tape.ir.calls import copy_values_
 from manyhands.engine.tape.ir.instructions import Instruction, PauseInstruction, ProgramBuffer, View
@@ -171,7 +171,7 @@ class GraphProgram(Interpreter):
         finally:
             self._storages.clear()
 
-    def _capture_segment(self, segment: Segment) -> None:
+    def _capture_segment(self, segment: CallSequence) -> None:
         if segment is self.segments[0]:  # before any result can take their memory
             written = set().union(*(x.writes for x in self.code))
             for buffer in {*self._passed_in, *(self._visible - written)}:

@@ -17,7 +17,7 @@ from manyhands.engine.tape.backends.graph_program import GraphProgram
 from manyhands.engine.tape.backends.interpreted import InterpretedBackend
 from manyhands.engine.tape.backends.pool import GraphPool
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.defer import costs
 from manyhands.engine.tape.defer.device_tensors import DeviceInputs, DeviceWeights
 from manyhands.engine.tape.ir import deferrable
@@ -98,7 +98,7 @@ class GraphBackend(InterpretedBackend):
         threads: int,
         sizes: Sequence[int] | None = None,
         stage_ends: Collection[Instruction] = (),
-    ) -> Program:
+    ) -> BackendProgram:
         """Return a program that is captured when it first runs."""
         assert isinstance(arena, GraphPool)
         return GraphProgram(self.gpu, code, arena, memory, threads=threads, stage_ends=stage_ends)

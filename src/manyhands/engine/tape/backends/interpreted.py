@@ -17,7 +17,7 @@ from manyhands.engine.operators.bindings.kernels import count_threads
 from manyhands.engine.tape.backends.backend import Backend, ProgramMemory
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.passes import remove_dead, run_pass
-from manyhands.engine.tape.compile.program import Program, ShapeDependsOnValues
+from manyhands.engine.tape.compile.program import BackendProgram, ShapeDependsOnValues
 from manyhands.engine.tape.ir.calls import copy_values_
 from manyhands.engine.tape.ir.instructions import (
     Instruction,
@@ -79,7 +79,7 @@ class InterpretedBackend(Backend):
         threads: int,
         sizes: Sequence[int] | None = None,
         stage_ends: Collection[Instruction] = (),
-    ) -> Program:
+    ) -> BackendProgram:
         """Return an `Interpreter`."""
         return Interpreter(code, arena, memory, threads=threads, stage_ends=stage_ends)
 
@@ -97,7 +97,7 @@ def _build_copies(pairs: Iterable[tuple[View, View]]) -> Iterator[TorchCall]:
         yield TorchCall(get_buffers(sources), get_buffers(outs), FOREACH_COPY, [outs, sources], {}, [None])
 
 
-class Segment(NamedTuple):
+class CallSequence(NamedTuple):
     """The calls between two pauses or ends of stages, each with the buffers that nothing uses after it."""
 
     #: Those that the pause before it has used last.
@@ -105,7 +105,7 @@ class Segment(NamedTuple):
     calls: list[tuple[TorchCall, list[ProgramBuffer]]]
 
 
-class Interpreter(Program):
+class Interpreter(BackendProgram):
     """Calls each operator on views of its buffers. Torch allocates the results, which live until their last use."""
 
     def __init__(
@@ -125,7 +125,7 @@ class Interpreter(Program):
         dead: dict[int, list[ProgramBuffer]] = collections.defaultdict(list)
         for buffer, index in last_uses.items():
             dead[index] += [buffer] * (buffer not in lasting)
-        self.segments = [Segment([], [])]
+        self.segments = [CallSequence([], [])]
         #: The numbers of the segments of each part.
         self.parts: list[list[int]] = [[0]]
         for index, x in enumerate(code):
@@ -135,7 +135,7 @@ class Interpreter(Program):
                 self.parts.append([])
             if not isinstance(x, TorchCall) or x in stage_ends:
                 self.parts[-1].append(len(self.segments))
-                self.segments.append(Segment([] if isinstance(x, TorchCall) else dead[index], []))
+                self.segments.append(CallSequence([] if isinstance(x, TorchCall) else dead[index], []))
 
     def move(self, tensors: Iterable[tuple[ProgramBuffer, Tensor]]) -> None:
         """Let each of these movable buffers begin at the first element of a tensor, until `release`."""
@@ -172,7 +172,7 @@ class Interpreter(Program):
         with use_autocast(None), torch.enable_grad():  # without which oneDNN's LSTM saves nothing
             self._interpret(self.segments[number])
 
-    def _interpret(self, segment: Segment) -> None:
+    def _interpret(self, segment: CallSequence) -> None:
         self._free(segment.dead)
         for call, dead in segment.calls:
             kwargs = {name: self._to_argument(x) for name, x in call.kwargs.items()}

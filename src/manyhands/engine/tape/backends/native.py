@@ -11,7 +11,7 @@ from manyhands.engine.tape.backends.backend import Backend, ProgramMemory
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.executable import Executable, NativeProgram
 from manyhands.engine.tape.compile.passes import optimize, remove_dead, run_pass
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.ir.instructions import (
     AttentionCall,
     Instruction,
@@ -101,7 +101,7 @@ class NativeBackend(Backend):
         threads: int,
         sizes: Sequence[int] | None = None,
         stage_ends: Collection[Instruction] = (),
-    ) -> Program:
+    ) -> BackendProgram:
         """Encode the instructions."""
         kept, movable = memory.kept, memory.movable
         if sizes is None:

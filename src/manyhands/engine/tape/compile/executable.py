@@ -26,7 +26,7 @@ from manyhands.engine.operators.bindings import kernels, library
 from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import Arena, Placement
-from manyhands.engine.tape.compile.program import Program, ShapeDependsOnValues
+from manyhands.engine.tape.compile.program import BackendProgram, ShapeDependsOnValues
 from manyhands.engine.tape.ir import verifier
 from manyhands.engine.tape.ir.instructions import (
     Instruction,
@@ -76,7 +76,7 @@ class _Table:
         return values
 
 
-class Executable(Program):
+class Executable(BackendProgram):
     """Native kernels that run on ``threads`` threads. Call `bind` first. Each stage of the last part but the final one
     ends with one of the instructions ``stage_ends``.
     """

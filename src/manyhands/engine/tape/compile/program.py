@@ -26,7 +26,7 @@ class ShapeDependsOnValues(UnrecordableStep):
     """Raised when one of torch's operators returns another shape than the recorded one."""
 
 
-class Program(abc.ABC):
+class BackendProgram(abc.ABC):
     """Instructions that run in parts, which end at each `PauseInstruction`. The last part can also run in stages.
 
     The caller says where the *movable* buffers lie, with `move`. Others without a storage are placed in the arena,
@@ -109,7 +109,7 @@ class Program(abc.ABC):
     def _plan_allocation(self, buffers: Sequence[ProgramBuffer]) -> Table:
         program = w.argument(0)
         views = (self.whole.get(b) or View(b, 0, (b.size_B,), (1,), torch.uint8) for b in buffers)
-        tensors = {view.buffer: plan_empty(view, w.fields(program, Program).sizes) for view in views}
+        tensors = {view.buffer: plan_empty(view, w.fields(program, BackendProgram).sizes) for view in views}
         return w.make_table("allocate", ["program"], self.plan_move(program, tensors))
 
     def plan_holder(self, buffer: ProgramBuffer) -> WalkerRow:

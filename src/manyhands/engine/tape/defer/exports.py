@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat.tensors import swap_storages
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.ir import memory
 from manyhands.engine.tape.ir.instructions import View
 from manyhands.engine.tape.ir.reasons import Reason
@@ -31,7 +31,7 @@ class ExportedResults:
         self.storages[base] = storage
         self._checksums[base] = memory.compute_checksum(storage)
 
-    def export(self, base: int, program: Program, view: View) -> Tensor:
+    def export(self, base: int, program: BackendProgram, view: View) -> Tensor:
         """Return a tensor with the values of a view of the program, in memory that NumPy may have."""
         if base not in self.storages:
             self.add(base, program.to_bytes(view.buffer).clone().untyped_storage())

@@ -24,7 +24,7 @@ from manyhands.engine.operators.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.backends.draws import ReservedDraws
 from manyhands.engine.tape.backends.graphs import GraphBackend
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.defer import recovery, surroundings
 from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S
 from manyhands.engine.tape.defer.exports import CHANGED_RESULT, ExportedResults
@@ -75,7 +75,7 @@ class Tape:
     being replayed at its end if the tape ``takes_over``. After any error, `recover` can still fall back to torch.
     """
 
-    program: Program
+    program: BackendProgram
     #: The program's view of each slot that holds a tensor.
     views: Mapping[int, View]
     #: For each call, the table behind `follow`.
@@ -176,7 +176,7 @@ class Tape:
             self.placeholders.renew(number, held if takes_over else None)
         return {number: logged[number] for number in self.transcript.kept}
 
-    def attach(self, program: Program, views: Mapping[int, View], symbols: Symbols | None) -> None:
+    def attach(self, program: BackendProgram, views: Mapping[int, View], symbols: Symbols | None) -> None:
         """Set the program that computes this step from now on, which is bound to its sizes."""
         self.program = program
         self.views = views
@@ -556,7 +556,7 @@ class Tape:
 _CONTEXT, _CHECK_CALL = w.fields(TAPE, Tape).context, w.call(Tape._check_call, TAPE)
 
 
-def _move_inputs(program: Program, inputs: StepInputs, views: Mapping[int, View]) -> None:
+def _move_inputs(program: BackendProgram, inputs: StepInputs, views: Mapping[int, View]) -> None:
     program.move((views[number].buffer, inputs.copies[number]) for number in inputs.moved)
     inputs.moved.clear()
 

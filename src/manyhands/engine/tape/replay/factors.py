@@ -17,7 +17,7 @@ from manyhands._internal.host import system
 from manyhands.engine.operators.bindings import library
 from manyhands.engine.tape.compile.arena import CACHE_LINE_B, Arena
 from manyhands.engine.tape.compile.executable import Executable
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.ir.instructions import Instruction, Kernel, PauseInstruction, ProgramBuffer, View
 from manyhands.engine.tape.ir.sizes import Real, Size, get_hint
 
@@ -82,7 +82,7 @@ def _identify_machine() -> str:
 class GradientFactors:
     """The inputs of a slice in a ``program`` that keeps them, for `communication.gradients.factors`."""
 
-    def __init__(self, found: GradientSlice, program: Program, arena: Arena) -> None:
+    def __init__(self, found: GradientSlice, program: BackendProgram, arena: Arena) -> None:
         self._slice = found
         self._program = program
         self._arena = arena

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from manyhands.engine.tape.backends.backend import ProgramMemory
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.defer.bounds import NeedsCut
 from manyhands.engine.tape.defer.costs import TRANSITION_S, StepCost
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript
@@ -43,7 +43,7 @@ class Recording(RecordedCode):
     """The native program of one whole step. It pauses at each call that cannot wait, and at backward."""
 
     #: Once it is bound: the program, and where that writes the gradient of each parameter, by slot.
-    program: Program
+    program: BackendProgram
     gradients: dict[int, Tensor]
     #: The slots of those that are final after each stage of the backward pass but the last.
     stages: list[list[int]]

@@ -10,7 +10,7 @@ from manyhands.engine.operators.bindings import walker as w
 from manyhands.engine.operators.bindings.walker import WalkerRow
 from manyhands.engine.tape.backends.backend import Backend, ProgramMemory
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.ir.instructions import (
     Instruction,
     ProgramBuffer,
@@ -34,8 +34,8 @@ def make_forward_program(
     results: Collection[ProgramBuffer],
     movable: Collection[ProgramBuffer],
     outputs: Collection[View] = (),
-) -> Program:
-    """Return a forward pass that allocates its ``results``; see `Program.allocate_results`."""
+) -> BackendProgram:
+    """Return a forward pass that allocates its ``results``; see `BackendProgram.allocate_results`."""
     memory = ProgramMemory(movable=[*results, *movable], passed_out=results)
     program = backend.make_program(code, arena, memory, threads=threads)
     program.allocate_results(results, outputs)

@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands.engine.tape.compile.arena import Arena
-from manyhands.engine.tape.compile.program import Program
+from manyhands.engine.tape.compile.program import BackendProgram
 from manyhands.engine.tape.defer.bounds import NeedsCut
 from manyhands.engine.tape.ir.calls import END_OF_CHECKPOINT, SlotRole, Transcript, iter_slots
 from manyhands.engine.tape.ir.deferrable import get_name, has_varying_shape
@@ -39,10 +39,10 @@ class RegionRecording(RecordedCode):
 
     #: Once it is bound: the tape's calls, their program, and that of each segment's backward pass.
     transcript: Transcript
-    program: Program
+    program: BackendProgram
     backward: dict[int, BackwardProgram]
     #: Under checkpointing, the program that computes the saved buffers when the backward pass needs them.
-    recomputation: Program | None = None
+    recomputation: BackendProgram | None = None
 
     def __init__(self, tape: Tape, symbols: Symbols | None, parts: Partition) -> None:
         transcript = tape.transcript
