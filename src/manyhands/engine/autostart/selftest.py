@@ -150,6 +150,14 @@ def _load_compiler() -> list[Tensor]:
     return _train(torch.compile(lambda y: y.sin(), backend="eager"))
 
 
+def _ask_for_cuda(y: Tensor) -> Tensor:
+    """Enter the methods that end a region on a GPU. Without their arguments, they fail before CUDA starts."""
+    for method in _torch.cuda.Event.record, _torch.cuda.CUDAGraph.replay:
+        with contextlib.suppress(TypeError):
+            method()
+    return y * (1 + hasattr(y, "__cuda_array_interface__"))
+
+
 #: Each takes a result's memory or history in a way that no function mode sees, or changes the step.
 _USES: dict[str, Callable[[Any], Any]] = {
     "a branch": torch.sin,
@@ -167,6 +175,7 @@ _USES: dict[str, Callable[[Any], Any]] = {
     "a derivative": lambda y: y * torch.autograd.grad(y.sin().sum(), y)[0],
     "TorchScript": lambda y: _torch.jit.trace(nn.Tanh(), y)(_torch.jit.trace(lambda x: x.sin(), y)(y)),
     "attention": _attend,
+    "the methods of CUDA": _ask_for_cuda,
 }
 if not hasattr(torch.jit, "trace"):  # since torch 2.16
     del _USES["TorchScript"]
