@@ -5,7 +5,7 @@
 PYTHON ?= $(shell command -v python$$(cat .python-version 2>/dev/null) || echo python3)
 BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
-COMPILE := $(BIN)/python src/manyhands/engine/operators/native/build.py
+COMPILE := $(BIN)/python src/manyhands/engine/kernels/native/build.py
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 SOURCES := src tests benchmarks docs examples validation hatch_build.py
 FORMATTED_CPP := $(shell find src tests benchmarks -name '*.cpp' -o -name '*.h' -o -name '*.c')
@@ -31,11 +31,11 @@ LOWEST := .venv-lowest-$(TORCH)
 NEWEST := .venv-newest
 # What depends on torch's internals: its private names, the engines, users' loops, and the updates that replace its own.
 ENGINE_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_lookup.py tests/internal/test_greenlets.py tests/engine
-NEWEST_TESTS := $(ENGINE_TESTS) $(wildcard tests/cli/test_accelerate*.py) tests/scripts/user_loop tests/tasks/optim tests/parallel/replica
+NEWEST_TESTS := $(ENGINE_TESTS) $(wildcard tests/cli/test_accelerate*.py) $(addprefix tests/scripts/,advise check cuda_as_cpu ddp dry_run run user_loop) tests/tasks/optim tests/parallel/replica
 # Slow tests of the same: run, check and advise patch torch only in the processes that they start.
 NEWEST_SLOW_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_names.py \
 	tests/test_readme.py::test_the_script_learns_on_two_workers \
-	$(addprefix tests/scripts/user_loop/,test_check.py test_advise.py test_dry_run.py test_native_operators.py)
+	$(addprefix tests/scripts/,check/test_check.py advise dry_run/test_dry_run.py user_loop/test_native_operators.py)
 
 # Its own small environment: building wheels needs no torch.
 TOOLS := .venv-tools
@@ -100,7 +100,7 @@ test-lowest: $(LOWEST)/.stamp ## some tests with the oldest dependencies allowed
 	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning \
 		$$($(PYTHON) tests/systems/lowest.py tests)
 ifeq ($(TORCH),lowest)
-	$(LOWEST)/bin/python src/manyhands/engine/operators/native/build.py
+	$(LOWEST)/bin/python src/manyhands/engine/kernels/native/build.py
 	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning -m "not slow" $(SIDE_BY_SIDE) $(ENGINE_TESTS) $(ARGS)
 endif
 

@@ -1,7 +1,7 @@
 """Hatchling calls this while it makes a wheel: compile the native library and name the platform that it runs on.
 
 If neither the system's compiler nor zig can compile it, the build fails, because pip shows no output of one that
-succeeds. The recipe, and the variable ``MANYHANDS_BUILD``, are in ``engine/operators/native/build.py``.
+succeeds. The recipe, and the variable ``MANYHANDS_BUILD``, are in ``engine/kernels/native/build.py``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-NATIVE = "manyhands/engine/operators/native"
+NATIVE = "manyhands/engine/kernels/native"
 
 
 class NativeLibrary(BuildHookInterface):  # type: ignore[type-arg]

@@ -115,7 +115,7 @@ def preload_test_imports():
 @pytest.fixture(scope="session", autouse=True)
 def verify_programs():
     """Verify each native program of this process after each pass, and each table."""
-    from manyhands.engine.operators.bindings import table_verifier, walker
+    from manyhands.engine.kernels.bindings import table_verifier, walker
     from manyhands.engine.tape.ir import verifier
 
     verifier.is_enabled = True

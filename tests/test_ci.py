@@ -19,7 +19,7 @@ import pytest
 
 from manyhands import testing
 from manyhands.communication import get_transport
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from tests import ci, conftest, test_examples
 from tests.test_documentation import ROOT, blocks, commands
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S

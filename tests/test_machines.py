@@ -20,14 +20,14 @@ from manyhands.cli import main, options
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.hosts.job import build_job
-from manyhands.engine.operators.bindings import kernels, library
+from manyhands.engine.kernels.bindings import kernels, library
 from manyhands.launch.hosts.checks import spread_workers
 from manyhands.planning.prediction.search.findings import SearchState
 from manyhands.research.studies import presets
 from manyhands.research.studies.grid import FactorGrid, Study
 from manyhands.research.studies.runner.resolved_cells import resolve_cell
+from manyhands.scripts.run.own_workers import add_named_workers
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
-from manyhands.scripts.user_loop.run.own_workers import add_named_workers
 from manyhands.training.machine_facts import collect_machine_environment
 from tests.machines import CORES, GB, MACHINES, on_each_machine, use_machine
 from tests.test_ci import list_readme_commands

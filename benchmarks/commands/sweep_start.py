@@ -19,7 +19,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.harness.reporting import Report, arguments
-from manyhands.engine.autostart.workspace import overlay
+from manyhands.scripts.workspace import overlay
 
 #: The variables and the options that lead to each level on a Linux that has all.
 LEVELS = {

@@ -47,7 +47,7 @@ class ShareSampler:
     """Samples this process from now on, which slows it by a few per cent."""
 
     def __init__(self) -> None:
-        from manyhands.engine.operators.bindings import walker
+        from manyhands.engine.kernels.bindings import walker
         from manyhands.engine.tape.compile.executable import Executable
         from manyhands.engine.tape.ir.sizes import get_hint
 

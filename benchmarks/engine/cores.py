@@ -36,7 +36,7 @@ from benchmarks.harness.reporting import ROOT, Report, parse_names, print_table
 from benchmarks.models.families import ADAM, FAMILIES, SGD, Family, draw_labeled
 from benchmarks.models.image_networks import resnet
 from manyhands._internal.host import cpus, placement
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 
 
 def build_perceptron() -> nn.Module:

@@ -22,7 +22,7 @@ from benchmarks.harness.reporting import ROOT, Report
 from benchmarks.models import gpt
 from benchmarks.scripts.shortcut_programs import make_step
 from manyhands._internal.host import system
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 
 WARM_UP_ROUNDS = 2
 

@@ -25,7 +25,7 @@ from benchmarks.harness.measure import Round, Rounds, Spread
 from benchmarks.harness.reporting import Report, Target, arguments
 from benchmarks.models.image_networks import IMAGE, NETWORKS, Layer, layers_of
 from manyhands._internal.host import process_memory
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators.convolution.module import Conv2d
 from manyhands.engine.operators.operator import TORCH
 

@@ -30,7 +30,7 @@ import manyhands as mh
 from benchmarks.harness.measure import Group, Rounds, Spread, alternate
 from benchmarks.harness.reporting import Report, Target, arguments
 from manyhands._internal.host import process_memory
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators.linear import BLOCKED, INT8, Linear
 from manyhands.tasks import data, models
 

@@ -20,7 +20,7 @@ from benchmarks.harness import measure
 from benchmarks.harness.measure import Rounds, Spread
 from benchmarks.harness.reporting import Report, Target, arguments
 from manyhands._internal.host.process_memory import tune_allocator
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators.recurrence.modules import GRU, LSTM, RNN
 
 HIDDEN = 128

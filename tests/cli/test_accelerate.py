@@ -14,7 +14,7 @@ import pytest
 import torch
 
 import manyhands as mh
-from manyhands.engine.autostart import launcher, tracebacks
+from manyhands.launch.script import launcher, tracebacks
 
 NO_TORCH = "manyhands: acceleration is off, since the script has not imported torch.\n"
 INTROSPECTION = """
@@ -24,7 +24,7 @@ import atexit, os, pickle, signal
 class Own: pass
 print(sys.argv, sys.orig_argv, sys.path, sys.flags, sys.stdin.read())
 print(sorted(x for x in os.environ.items() if x[0] not in ("PYTHONPATH", "MANYHANDS_ACCELERATE_FOLDER")))
-print([x for x in os.environ.get("PYTHONPATH", "").split(os.pathsep) if x and "autostart" not in x])
+print([x for x in os.environ.get("PYTHONPATH", "").split(os.pathsep) if x and "startup" not in x])
 print(__file__, __spec__ and __spec__.name, type(__loader__), sorted(globals()), pickle.dumps(Own()))
 print(signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM), sys.stdout.errors)
 atexit.register(print, "last", file=sys.stderr)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from manyhands.scripts.user_loop.compare.verdict import ObservedRun, judge_runs
+from manyhands.scripts.accelerate.compare.verdict import ObservedRun, judge_runs
 
 pytestmark = pytest.mark.timeout(300)  # a comparison starts Python up to six times
 

@@ -16,7 +16,7 @@ import torch
 
 from manyhands._internal.timing import use_torch_threads
 from manyhands.engine.acceleration_report import AccelerationReport, CostlyReason, join_reports
-from manyhands.engine.autostart import children, launcher, reports
+from manyhands.launch.script import children, launcher, reports
 from tests.engine.tape.programs import needs_library
 
 needs_posix = pytest.mark.skipif(os.name == "nt", reason="needs fork and a shell")

@@ -14,7 +14,7 @@ from manyhands.cli import options
 from manyhands.cli.commands.list_names import KINDS
 from manyhands.cli.diagnostics import doctor, listing, verify
 from manyhands.cli.documents.run_summary import format_step_parts
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import StepParts
 from manyhands.parallel.strategies import strategies

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.scripts.user_loop.compare import evaluations
-from manyhands.scripts.user_loop.compare.verdict import ObservedRun, judge_runs
+from manyhands.scripts.accelerate.compare import evaluations
+from manyhands.scripts.accelerate.compare.verdict import ObservedRun, judge_runs
 
 X = torch.linspace(-1, 1, 64).view(16, 4)
 

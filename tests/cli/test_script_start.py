@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.engine.autostart.record import StartRecord, read_field
+from manyhands.launch.script.record import StartRecord, read_field
 
 ROLE = """
 import contextlib
-from manyhands.engine.autostart.script_end import enclose_script
+from manyhands.launch.script.script_end import enclose_script
 
 @contextlib.contextmanager
 def show():

@@ -8,7 +8,7 @@ import pytest
 
 from manyhands.cli import options
 from manyhands.cli.arguments import request
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 
 DIGITS = ("train", "--data", "digits", "--workers", "2", "--transport", "threads", "-q")
 

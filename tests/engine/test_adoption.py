@@ -23,8 +23,8 @@ import manyhands as mh
 from manyhands._internal.torch_patches import list_patched
 from manyhands.engine import acceleration as report_building
 from manyhands.engine import adoption
-from manyhands.engine.operators.bindings import walker
-from manyhands.engine.operators.bindings.kernels import kernel_clock
+from manyhands.engine.kernels.bindings import walker
+from manyhands.engine.kernels.bindings.kernels import kernel_clock
 from manyhands.engine.tape.compile import executable
 from manyhands.engine.tape.defer.bounds import MAX_DEAD_NODES
 from manyhands.engine.tape.policy import decisions, ledger

@@ -13,8 +13,8 @@ import manyhands as mh
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.engine import native as native_engine
 from manyhands.engine.chain.lowering import estimate_chain_gain, lower_model
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.native import NativeEngine, NativeStep, stop_native_engine
-from manyhands.engine.operators.bindings import library
 from manyhands.parallel.interfaces import Batch
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.tasks.models import factory, losses

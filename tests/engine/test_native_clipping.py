@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.nn.utils import clip_grad, clip_grad_norm_, clip_grads_with_norm_
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.patches.clipping import use_native_clipping
 from manyhands.scripts.user_loop.step.torch_hooks import intercept_total_norm
 

@@ -5,8 +5,8 @@ import torch
 from torch import nn
 
 from manyhands.engine.chain.lowering import lower_model
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.native import EVAL_CHUNK_SIZE, NativeEvaluator
-from manyhands.engine.operators.bindings import library
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.patches.layers import use_native_layers
 from manyhands.engine.tape.follow.single_calls.products import LargeProducts
 

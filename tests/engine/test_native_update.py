@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn, optim
 
-from manyhands.engine.operators.bindings import library, updates
+from manyhands.engine.kernels.bindings import library, updates
 from manyhands.engine.patches.optimizer_step import RULES, use_native_update
 from tests.engine.operators.test_updates import RECIPES
 

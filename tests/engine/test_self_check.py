@@ -10,7 +10,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
-from manyhands.engine.operators.bindings import walker as w
+from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.patches import checks, clipping
 from manyhands.engine.patches.optimizer_step import NativeUpdate
 from manyhands.engine.tape.ir import functions

@@ -21,7 +21,7 @@ pytestmark = needs_library
 COVERAGE = """
 import json, sys
 from manyhands._internal import torch_patches
-from manyhands.engine.autostart import selftest
+from manyhands.launch.script import selftest
 
 patches, reached, apply = {}, set(), torch_patches._PatchChain.apply
 

@@ -22,7 +22,7 @@ from benchmarks.engine.shortcuts import CASES
 from manyhands import cli
 from manyhands._internal import draws, shortcuts, torch_patches
 from manyhands._internal.signal_errors import unless_signaled
-from manyhands.engine.operators.bindings import walker as w
+from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.tape.defer import placeholders
 from manyhands.engine.tape.ir import deferrable
 from manyhands.engine.tape.match.tape import Tape

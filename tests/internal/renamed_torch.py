@@ -87,8 +87,8 @@ def run_script(prepare=lambda *objects: objects):
 
 
 def try_cuda():
-    from manyhands.engine.cuda_as_cpu.translations import translate_cuda
     from manyhands.errors import BadInput
+    from manyhands.scripts.cuda_as_cpu.translations import translate_cuda
 
     try:
         with translate_cuda():

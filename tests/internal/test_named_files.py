@@ -8,8 +8,8 @@ import manyhands
 from manyhands._internal.torch_compat import compiler
 from manyhands.errors import WorkerFailed
 from manyhands.launch.supervision import failures
+from manyhands.scripts.dry_run.launch import ScriptDryRun
 from manyhands.scripts.user_loop import call_sites
-from manyhands.scripts.user_loop.dry_run.launch import ScriptDryRun
 
 PACKAGE = Path(manyhands.__file__).parent
 

@@ -14,9 +14,9 @@ import torch
 
 from manyhands._internal import torch_lookup
 from manyhands._internal.torch_patches import list_patched, patch_torch
-from manyhands.engine.cuda_as_cpu.translations import translate_cuda
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput
+from manyhands.scripts.cuda_as_cpu.translations import translate_cuda
 from tests.internal.test_torch_compat import STATEMENTS, compat, is_private
 
 ADVICE = "install torch 2.13 or 2.16, or a newer manyhands"

@@ -29,7 +29,7 @@ TESTS = {
     "mpich": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "tensorboard": "tests/training/test_metrics.py::test_tensorboard_is_not_written_at_every_step",
     "pyarrow": "tests/internal/reports/test_export.py tests/tasks/data/test_table_files.py",
-    "psutil": "tests/scripts/sweeps/test_command.py::test_youngest_trial_waits_when_memory_runs_out",
+    "psutil": "tests/scripts/sweep/test_command.py::test_youngest_trial_waits_when_memory_runs_out",
     "wandb": "tests/training/test_trackers.py",
     "mlflow-skinny": "tests/training/test_trackers.py",
     "hatchling": "",  # builds the package when it is installed

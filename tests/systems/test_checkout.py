@@ -29,7 +29,7 @@ def test_the_tests_of_a_wheel_exist_and_need_no_source_of_the_native_library():
     ignored = {lowest.ROOT / line.removeprefix("--ignore=") for line in arguments if line.startswith("--ignore=")}
     assert all(path.exists() for path in paths)
     texts = {file: file.read_text(encoding="utf-8") for path in paths for file in path.rglob("test_*.py")}
-    assert {file for file, text in texts.items() if "\nfrom manyhands.engine.operators.native " in text} == ignored
+    assert {file for file, text in texts.items() if "\nfrom manyhands.engine.kernels.native " in text} == ignored
 
 
 def test_every_dependency_is_imported():

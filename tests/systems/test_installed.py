@@ -15,7 +15,7 @@ import pytest
 from manyhands._internal import files
 from manyhands._internal.host import socket_paths, system
 from manyhands.communication.rendezvous_folder import RendezvousFolder
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from tests.test_documentation import ROOT, blocks
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
 

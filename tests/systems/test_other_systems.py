@@ -14,7 +14,7 @@ import torch
 from manyhands import testing
 from manyhands._internal.host import futex, process_memory, system
 from manyhands.cli.diagnostics import doctor
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import SUM_RANKS

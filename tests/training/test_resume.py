@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import manyhands as mh
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput, DamagedFile, InvalidPlan
 from manyhands.parallel.strategies import strategies
 from manyhands.tasks.data import Arrays, Splits

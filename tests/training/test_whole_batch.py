@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError
 from manyhands.training.plan import PlanEnvironment, resolve
 from manyhands.training.sampling.sampler import make_permutation

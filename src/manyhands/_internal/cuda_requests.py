@@ -1,4 +1,4 @@
-"""What the commands know of `engine.cuda_as_cpu` without loading it: its switch, its counts, and errors of CUDA."""
+"""What the commands know of `scripts.cuda_as_cpu` without loading it: its switch, its counts, and errors of CUDA."""
 
 import collections
 import os
@@ -10,7 +10,7 @@ from manyhands._internal.call_stack import CodeOwner, get_module_name, get_owner
 #: With the value 1, the start-up hook translates CUDA. Child processes and other hosts inherit it.
 VARIABLE = "MANYHANDS_CUDA_AS_CPU"
 #: The function that does so. It lies above the engine and the hook, which therefore know only its name.
-TRANSLATOR = "manyhands.engine.cuda_as_cpu.translations:translate_cuda"
+TRANSLATOR = "manyhands.scripts.cuda_as_cpu.translations:translate_cuda"
 #: How often this process has translated each kind of request.
 counts: collections.Counter[str] = collections.Counter()
 

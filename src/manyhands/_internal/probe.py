@@ -42,7 +42,7 @@ _GLOBAL_GENERATORS = (torch.default_generator, random.random.__self__, np.random
 #: Objects from these modules are shared, since nothing would serve a copy of a queue, a pool or a running worker.
 _SHARED_MODULES = re.compile(
     r"(threading|queue|concurrent|multiprocessing|asyncio|logging|tempfile"
-    r"|manyhands\.(communication|parallel\.interfaces\.replica|scripts\.user_loop|engine\.acceleration))\b"
+    r"|manyhands\.(communication|parallel\.interfaces\.replica|scripts\.(user_loop|ddp)|engine\.acceleration))\b"
 )
 #: A probe gets its own of these if they refer to the model.
 _REFERRING_TYPES = frozenset({types.FunctionType, types.BuiltinFunctionType, weakref.ref})

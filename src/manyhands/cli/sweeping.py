@@ -16,26 +16,26 @@ from manyhands.cli.hosts.attach import leave_on_signals, take_over
 from manyhands.cli.hosts.job import build_sweep_job, read_variables
 from manyhands.cli.hosts.launch import warn_of_unsent
 from manyhands.cli.output import EXIT_INTERRUPTED, CommandResult, print_error, print_note
-from manyhands.engine.autostart.launcher import find_program
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder, read_job
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.spec import HostSpec, parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
+from manyhands.launch.script.launcher import find_program
 from manyhands.launch.supervision.signals import catch_stop
-from manyhands.scripts.sweeps.capacity import choose_threads
-from manyhands.scripts.sweeps.folder import SweepFolder, TrialRecord
-from manyhands.scripts.sweeps.hosts import TrialDealer
-from manyhands.scripts.sweeps.inputs import CodeVersion, hash_environment
-from manyhands.scripts.sweeps.progress import SweepProgress
-from manyhands.scripts.sweeps.publication import TrialOutputs, iter_published, publish_trials
-from manyhands.scripts.sweeps.remote_spool import ARRIVING
-from manyhands.scripts.sweeps.report import SweepReport
-from manyhands.scripts.sweeps.runner import TrialRunner
-from manyhands.scripts.sweeps.settings import Settings, name_trial, select_trials
-from manyhands.scripts.sweeps.slurm import JobArray
-from manyhands.scripts.sweeps.sweep import ScriptSweep
+from manyhands.scripts.sweep.capacity import choose_threads
+from manyhands.scripts.sweep.folder import SweepFolder, TrialRecord
+from manyhands.scripts.sweep.hosts import TrialDealer
+from manyhands.scripts.sweep.inputs import CodeVersion, hash_environment
+from manyhands.scripts.sweep.progress import SweepProgress
+from manyhands.scripts.sweep.publication import TrialOutputs, iter_published, publish_trials
+from manyhands.scripts.sweep.remote_spool import ARRIVING
+from manyhands.scripts.sweep.report import SweepReport
+from manyhands.scripts.sweep.runner import TrialRunner
+from manyhands.scripts.sweep.settings import Settings, name_trial, select_trials
+from manyhands.scripts.sweep.slurm import JobArray
+from manyhands.scripts.sweep.sweep import ScriptSweep
 
 
 def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any]) -> CommandResult:

@@ -3,9 +3,8 @@
 tape/          records a training step, and replays it as a native program or as CUDA graphs
 patches/       native updates, clipping and single layers, in the place of torch's
 chain/         runs a plain ``nn.Sequential`` without a recording
-operators/     the C++ library, its bindings, and the drop-in layers of ``mh.operators``
-autostart/     starts a user's script with the engine, for ``manyhands accelerate`` and all commands that run scripts
-cuda_as_cpu/   translates what a script asks of CUDA
+operators/     the drop-in layers of ``mh.operators``
+kernels/       the C++ library and its bindings
 
 For `mh.train`, the module `engine` defines how a worker computes its gradients: with plain torch, a native program,
 `torch.compile`, or CUDA graphs. It does nothing else, so every strategy, compressor and transport runs on each of them.

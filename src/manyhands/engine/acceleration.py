@@ -16,7 +16,7 @@ from manyhands._internal import cuda_requests
 from manyhands.engine.acceleration_report import AccelerationReport as AccelerationReport
 from manyhands.engine.acceleration_report import CostlyReason
 from manyhands.engine.adoption import Adopter, close_adopters
-from manyhands.engine.operators.bindings.kernels import kernel_clock, limit_threads_to_quota, release_threads
+from manyhands.engine.kernels.bindings.kernels import kernel_clock, limit_threads_to_quota, release_threads
 from manyhands.engine.tape.backends import find_backend, list_gpus
 from manyhands.engine.tape.defer.costs import OPERATOR_S
 from manyhands.engine.tape.follow import support

@@ -21,10 +21,10 @@ from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.modules import own_children, own_parameters
 from manyhands._internal.torch_compat.optimizers import AFTER_OPTIMIZER_STEP
 from manyhands._internal.torch_patches import patch_torch
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.kernels import kernel_clock
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.operators import half_precision
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.kernels import kernel_clock
-from manyhands.engine.operators.bindings.walker import WalkerRow
 from manyhands.engine.patches.clipping import use_native_clipping
 from manyhands.engine.patches.compilation import CompiledCode
 from manyhands.engine.patches.constraints import use_quick_constraints

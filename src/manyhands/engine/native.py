@@ -34,8 +34,8 @@ from manyhands.engine.chain.lowering import (
 from manyhands.engine.chain.snapshot import ModuleSnapshot
 from manyhands.engine.chain.torch_functions import UnsupportedModel
 from manyhands.engine.engine import Engine, InformationalReason, Program
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.bindings.chain import (
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.bindings.chain import (
     CROSS_ENTROPY,
     SQUARED_ERROR,
     BatchNormLayer,

@@ -30,8 +30,8 @@ from manyhands.communication.transports.torch_distributed.rendezvous import coun
 from manyhands.errors import BadInput, InvalidPlan, WorkerFailed
 from manyhands.launch.supervision.failures import FailureReport, describe_failure, raise_cause
 from manyhands.parallel.interfaces import Strategy
+from manyhands.scripts.run.source import check_script
 from manyhands.scripts.user_loop import join
-from manyhands.scripts.user_loop.run.source import check_script
 from manyhands.training.plan import parse_strategy
 
 #: How long to wait for the failure that caused it, after a rank has reported a lost peer.

@@ -29,11 +29,11 @@ from manyhands._internal.patching import wrap_method
 from manyhands.errors import BadInput, InvalidPlan, Problem
 from manyhands.integrations.transformers_evaluation import distribute_evaluation, gather_from_workers
 from manyhands.parallel.interfaces import Partners
+from manyhands.scripts.run.torchrun import withdraw_cpu_request
 from manyhands.scripts.user_loop.checkpoints import observe_if_launched
 from manyhands.scripts.user_loop.join import get_open_worker, join
 from manyhands.scripts.user_loop.loading.batch_tracker import LoaderShare
 from manyhands.scripts.user_loop.loading.prepared_loader import get_passes
-from manyhands.scripts.user_loop.run.torchrun import withdraw_cpu_request
 from manyhands.scripts.user_loop.worker import LoopWorker
 from manyhands.training.checkpoints.copies import copy_files
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct

@@ -15,8 +15,8 @@ from typing import NoReturn
 from manyhands._internal.cuda_requests import note_cuda_error
 from manyhands._internal.host import system
 from manyhands._internal.registry import import_object
-from manyhands.engine.autostart.script_end import enclose_script
 from manyhands.launch.protocol import JobFailed, JobResult, StartJob
+from manyhands.launch.script.script_end import enclose_script
 from manyhands.launch.supervision.failures import describe_failure
 from manyhands.launch.transfer.messages import decode
 from manyhands.launch.worker_process import (

@@ -7,7 +7,7 @@ import manyhands as mh
 from manyhands._internal.host import cpus, process_memory
 from manyhands.api.plans import model_size, pass_size
 from manyhands.api.tasks import user_objects
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput, InvalidPlan
 from manyhands.tasks.models import labeled_logits
 from tests.api.trained import files

@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from manyhands.engine.operators.bindings import kernels, library
+from manyhands.engine.kernels.bindings import kernels, library
 
 #: Compiler flags for what any processor with AVX2 can run: vectors of 16 numbers as for AVX-512, and no intrinsics.
 OTHER_BUILDS = {"16 wide": ("-DW=16",), "portable": ("-mno-avx", "-mno-avx2", "-mno-fma", "-mno-f16c")}
@@ -24,7 +24,7 @@ def use_build(name, config, *patterns):
     if name == "own":
         yield
         return
-    from manyhands.engine.operators.native import build  # which is in a clone alone
+    from manyhands.engine.kernels.native import build  # which is in a clone alone
 
     if library.get_instruction_set() == "neon" or build.compiler() is None:
         pytest.skip("needs a compiler for x86-64")

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators.convolution import native
 from manyhands.engine.operators.convolution.module import Conv2d
 

@@ -5,8 +5,8 @@ import contextlib
 import pytest
 import torch
 
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators import linear
-from manyhands.engine.operators.bindings import library
 
 needs_library = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from torch.nn.utils.rnn import PackedSequence, pack_padded_sequence
 
 from manyhands._internal.timing import use_torch_threads as use_torch_threads
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators.recurrence import fused
 from manyhands.engine.operators.recurrence.modules import GRU, LSTM, RNN
 

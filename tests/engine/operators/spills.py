@@ -1,6 +1,6 @@
 """Which innermost loops of a compiled library ran out of vector registers. For all of them:
 
-    python -m tests.engine.operators.spills src/manyhands/engine/operators/native/manyhands-avx2.so
+    python -m tests.engine.operators.spills src/manyhands/engine/kernels/native/manyhands-avx2.so
 
 A kernel keeps its sums in registers while it multiplies and adds. If the compiler has too few, or cannot rule out that
 a pointer leads to the sums, the loop stores vectors to the same place in every round: to the stack, or to where the

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from manyhands._internal.host import system
-from manyhands.engine.operators.native import build
+from manyhands.engine.kernels.native import build
 
 ROOT = Path(__file__).parents[3]
-NATIVE = "src/manyhands/engine/operators/native"
+NATIVE = "src/manyhands/engine/kernels/native"
 RECIPE = (f"{NATIVE}/build.py", "src/manyhands/_internal/host/system.py")
 NEEDS_COMPILER = pytest.mark.skipif(
     build.compiler() is None or not build.targets(), reason="nothing to compile with or for"
@@ -74,7 +74,7 @@ def test_a_wheel_holds_the_library_and_names_its_platform(project, monkeypatch, 
     wheel = build_distribution("wheel")
     assert "-py3-none-linux_" in wheel.name
     inside = [name for name in zipfile.ZipFile(wheel).namelist() if "/native/" in name]
-    assert inside == sorted(f"manyhands/engine/operators/native/manyhands-{name}.so" for name in sets)
+    assert inside == sorted(f"manyhands/engine/kernels/native/manyhands-{name}.so" for name in sets)
 
 
 @pytest.fixture(params=["is missing", "fails", "writes nothing", "cannot link", "links what does not load"])

@@ -18,8 +18,8 @@ from torch.nn import functional as F
 from torch.nn.modules.utils import _pair
 
 from manyhands.engine.chain.lowering import lower_model
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.bindings.chain import (
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.bindings.chain import (
     CROSS_ENTROPY,
     SQUARED_ERROR,
     NativeChain,

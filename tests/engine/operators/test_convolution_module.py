@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from manyhands.engine.operators.bindings import kernels
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.operators.convolution import algorithms
 from manyhands.engine.operators.convolution.module import Conv2d
 from manyhands.errors import BadInput

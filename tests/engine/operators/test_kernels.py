@@ -6,7 +6,7 @@ import weakref
 import pytest
 import torch
 
-from manyhands.engine.operators.bindings import kernels
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.tape.compile.executable import run_kernel
 from tests.engine.tape.programs import needs_library
 

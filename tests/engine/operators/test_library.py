@@ -9,8 +9,8 @@ import threading
 import pytest
 
 from manyhands._internal.host import system
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.native import build
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.native import build
 
 
 @pytest.fixture

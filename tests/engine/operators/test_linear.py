@@ -14,7 +14,7 @@ from torch.nn.utils import parametrizations, prune
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
-from manyhands.engine.operators.bindings import kernels, library
+from manyhands.engine.kernels.bindings import kernels, library
 from manyhands.engine.operators.linear import Linear, reference
 from tests.engine.operators.builds import BUILDS, PRODUCT_SOURCES, use_build
 from tests.engine.operators.linears import layer, needs_library, on_threads

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from manyhands.engine.operators.bindings import kernels
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.operators.recurrence.modules import GRU, LSTM, recurrent
 from manyhands.errors import BadInput
 from tests.engine.operators.recurrences import (

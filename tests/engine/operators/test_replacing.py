@@ -12,8 +12,8 @@ import manyhands as mh
 from manyhands._internal import timing
 from manyhands._internal.torch_compat.modules import call_override
 from manyhands.engine.chain.lowering import lower_model
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators import linear
-from manyhands.engine.operators.bindings import library
 from manyhands.engine.operators.common.layer_calls import LayerCall
 from manyhands.engine.operators.operator import Operator
 from manyhands.engine.patches.layers import use_native_layers

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from tests.engine.operators.spills import disassemble, loops
 
 #: A store and a load run beside the multiply-adds of four cycles, which are eight, without taking time from them.

@@ -14,7 +14,7 @@ import manyhands as mh
 from manyhands._internal import timing
 from manyhands._internal.quantity import parse_quantity
 from manyhands.cli import main
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators.common.layer_calls import LayerCall
 from manyhands.engine.operators.tuning import deadline, selection
 from manyhands.engine.operators.tuning import selection as stored

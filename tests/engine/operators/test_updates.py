@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.engine.operators.bindings import library, updates
+from manyhands.engine.kernels.bindings import library, updates
 from manyhands.tasks.optim.update_rules import adam_, find_local_rule, nadam_
 
 RECIPES = {

@@ -26,11 +26,11 @@ import torch.distributed as dist
 from torch._dynamo.convert_frame import register_bytecode_hook
 
 import manyhands as mh
-from manyhands.engine.cuda_as_cpu.translations import translate_cuda
 from manyhands.engine.operators import half_precision
 from manyhands.engine.patches import compilation, widening
 from manyhands.engine.tape.ir import functions
 from manyhands.engine.tape.lower.dead_rows import needs
+from manyhands.scripts.cuda_as_cpu.translations import translate_cuda
 from tests.engine.pairs import loop as plain
 from tests.engine.pairs.loop import FEATURES, LATE, STEPS, Loop
 from tests.engine.tape.databases import without_budget, without_periodic_checks

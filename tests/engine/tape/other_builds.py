@@ -15,7 +15,7 @@ import subprocess
 
 import pytest
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.tape.compile.executable import HEAD_WORDS, Executable
 from manyhands.engine.tape.ir.instructions import View
 

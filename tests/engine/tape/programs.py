@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.executable import NativeProgram
 from manyhands.engine.tape.compile.passes import optimize

@@ -15,7 +15,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
 from manyhands._internal import comparison
-from manyhands.engine.operators.bindings import kernels
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.tape.follow import follower
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.lower import rules

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.native import build
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.native import build
 
 pytestmark = [pytest.mark.wide, pytest.mark.skipif(sys.platform != "linux", reason="it replaces Linux's clocks")]
 TIMEOUT_S = 200

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.nn import functional as F
 
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.bindings.kernels import multiply
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.bindings.kernels import multiply
 from tests.engine.tape.programs import Recorded, assert_lowered, needs_library
 
 pytestmark = [needs_library, pytest.mark.skipif(not library.search().has_matrix_unit, reason="needs AMX")]

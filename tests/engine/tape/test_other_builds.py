@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.native import build
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.native import build
 from tests.engine.tape.programs import HERE, TIMEOUT_S, needs_library, run_rule_tests
 
 SOURCES = "runtime/program.cpp", "kernels/*", "conv/*", "recurrent/*", "matmul/[imps]*.cpp"
@@ -77,7 +77,7 @@ def test_the_walker_uses_no_freed_object_and_has_no_undefined_behavior(tmp_path)
     subprocess.run([*compiler, *flags, f"-I{build.HERE}", *sources, "-o", tmp_path / "walker.so"], check=True)
     script = """if True:
         import ctypes, sys, pytest
-        from manyhands.engine.operators.bindings import walker
+        from manyhands.engine.kernels.bindings import walker
         make = walker.connect_walker(ctypes.CDLL(sys.argv[1]))
         walker._load_walker = lambda: make
         sys.exit(pytest.main(["-q", "-s", "-m", "not slow", "--timeout=600", *sys.argv[2:]]))

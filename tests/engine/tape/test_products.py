@@ -8,7 +8,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.patches.widening import use_widening
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.ir.instructions import View

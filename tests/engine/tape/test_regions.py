@@ -13,7 +13,7 @@ from torch.nn.utils.rnn import pack_padded_sequence
 from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
-from manyhands.engine.operators.bindings import walker as w
+from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.tape.compile.executable import Executable
 from manyhands.engine.tape.replay.regions.programs import BackwardProgram
 from tests.engine.tape.databases import without_budget, without_periodic_checks

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import manyhands as mh
-from manyhands.engine.operators.bindings import walker as w
+from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.tape.defer import weights
 from manyhands.engine.tape.policy import store
 from tests.engine.tape.databases import without_budget

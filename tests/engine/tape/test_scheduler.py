@@ -14,8 +14,8 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.host import cpus
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.bindings.kernels import load_kernel, pack, point_to
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.bindings.kernels import load_kernel, pack, point_to
 from manyhands.engine.operators.convolution import scheduling
 from manyhands.engine.tape.compile.executable import find_kernel
 from manyhands.engine.tape.lower.rules.random import matches_torch

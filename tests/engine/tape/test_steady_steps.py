@@ -19,7 +19,7 @@ from torch.nn.utils import parametrize
 import manyhands as mh
 from manyhands._internal import comparison
 from manyhands._internal.patching import wrap_module_call
-from manyhands.engine.operators.bindings import walker as w
+from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.tape.follow import steady, stock_calls
 from manyhands.engine.tape.follow.stock_guards import STOCK_CLASSES
 from manyhands.engine.tape.match.tape import Tape

@@ -13,8 +13,8 @@ import torch
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.table_verifier import InvalidTable, format_table
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.table_verifier import InvalidTable, format_table
 from tests.engine.tape.programs import needs_library
 
 pytestmark = needs_library

@@ -229,7 +229,7 @@ def test_all_hosts_get_addresses_of_one_family():
 
 
 def test_the_supervisor_and_the_agent_do_not_import_torch():
-    modules = "cli.hosts.launch cli.hosts.doctor launch.hosts.remote.agent scripts.user_loop.run.source"
+    modules = "cli.hosts.launch cli.hosts.doctor launch.hosts.remote.agent scripts.run.source"
     modules += " _internal.reports.json"
     code = (
         "".join(f"import manyhands.{name}\n" for name in modules.split())

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.launch.hosts.test_ssh import MANYHANDS, write
-from tests.scripts.user_loop.test_check import CHECK
+from tests.scripts.check.test_check import CHECK
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -15,7 +15,7 @@ from manyhands._internal.torch_compat.modules import call_override
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.engine import blocks, native
 from manyhands.engine.blocks import NativeBlocks, find_blocks, stop_blocks
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.tape.follow.single_calls.products import find_unhooked_gradient
 from manyhands.engine.tape.match.log import CallLog
 from manyhands.parallel.partitions.sharded.vector import GatherBuffer

@@ -9,7 +9,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.torch_compat.modules import call_override
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators.operator import Operator
 from manyhands.engine.tape.follow.single_calls import dispatch
 from manyhands.errors import InvalidPlan

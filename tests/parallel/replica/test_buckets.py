@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.tape.compile.executable import Executable
 from manyhands.parallel.interfaces import BUCKET_B, Batch, Piece
 from manyhands.parallel.replica import buckets

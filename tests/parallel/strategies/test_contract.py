@@ -16,7 +16,7 @@ import pytest
 import torch
 
 from manyhands.communication.reduction import compute_slice_bounds
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.parallel.interfaces import Strategy
 from manyhands.parallel.strategies import strategies
 from manyhands.tasks.optim.update_rules import rounds_by_position

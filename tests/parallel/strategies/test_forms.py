@@ -8,13 +8,13 @@ from torch import nn
 
 from manyhands.communication.gradients import exchange, factors
 from manyhands.communication.topology import Mesh
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import NonFiniteLoss
 from manyhands.parallel.interfaces import Batch
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.parallel.strategies.synchronous import Synchronous
 from manyhands.testing import run_ranks
-from tests.scripts.user_loop.overlap_cases import Net
+from tests.scripts.ddp.overlap_cases import Net
 
 pytestmark = [pytest.mark.wide, pytest.mark.skipif(library.load() is None, reason="no native library")]
 STEPS = 24

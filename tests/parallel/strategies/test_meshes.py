@@ -6,7 +6,7 @@ from torch import nn
 
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.simulated import SimulatedWorld
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import NonFiniteLoss
 from manyhands.parallel.interfaces import Batch
 from manyhands.parallel.replica.data_replica import DataReplica

@@ -12,15 +12,15 @@ from torch import nn
 from manyhands import api
 from manyhands.api.plans.resolve_plan import resolve_engine, resolve_for_machine
 from manyhands.api.tasks.user_objects import build_model_and_data
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput
 from manyhands.planning import cluster
 from manyhands.planning.prediction.auto import engine_choice
 from manyhands.planning.prediction.auto.engine_choice import NO_LIBRARY_NOTE, EngineChoice
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.profiles import sources
+from manyhands.scripts.advise.stopwatch import ScriptStopwatch
 from manyhands.scripts.user_loop import step_times
-from manyhands.scripts.user_loop.advise.stopwatch import ScriptStopwatch
 from manyhands.testing import run_ranks
 from manyhands.training.plan import Plan
 from manyhands.training.task import Task

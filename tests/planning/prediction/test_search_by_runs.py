@@ -20,7 +20,7 @@ from manyhands.api.trials import search_stages, trial_run
 from manyhands.cli import options
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.documents.search import format_train_options
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput, NonFiniteLoss, WorkerFailed
 from manyhands.launch.interruption import Terminated
 from manyhands.planning.prediction.search import costs

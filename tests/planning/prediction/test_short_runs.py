@@ -15,7 +15,7 @@ from manyhands._internal.reports.terminal import render_text
 from manyhands.api.plans import resolve_plan
 from manyhands.api.trials import trial_run
 from manyhands.cli.documents.run_summary import build_predict_document
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.launch import environment
 from manyhands.parallel.interfaces import Spread
 from manyhands.planning.prediction import calibration

@@ -8,7 +8,7 @@ import pytest
 
 import manyhands as mh
 from manyhands._internal.host import cpus
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.research import studies
 from manyhands.research.studies import presets
 from manyhands.research.studies import result as reporting

@@ -13,7 +13,7 @@ import pytest
 from manyhands.communication import get_transport
 from manyhands.communication.transports.mpi import mpiexec
 from manyhands.communication.transports.torch_distributed import rendezvous
-from manyhands.scripts.user_loop.run import script
+from manyhands.scripts.run import script
 
 PATIENCE_S = 240
 RUN = [sys.executable, "-m", "manyhands", "run"]

@@ -12,7 +12,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.patches.layers import use_native_layers
 from manyhands.engine.tape.follow.single_calls import dispatch
 from tests.engine.tape.databases import without_budget

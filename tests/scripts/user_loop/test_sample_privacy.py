@@ -6,7 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from tests.scripts.user_loop.launching import run
 
 pytestmark = [pytest.mark.wide, pytest.mark.skipif(library.load() is None, reason="no native library")]

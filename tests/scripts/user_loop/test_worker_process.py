@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from manyhands import cli
-from manyhands.engine.autostart.launcher import list_python_options
-from manyhands.engine.autostart.record import StartRecord
 from manyhands.errors import BadInput
-from manyhands.scripts.user_loop.run import script
-from manyhands.scripts.user_loop.run.own_workers import add_named_workers
-from manyhands.scripts.user_loop.run.source import ScriptSource
+from manyhands.launch.script.launcher import list_python_options
+from manyhands.launch.script.record import StartRecord
+from manyhands.scripts.run import script
+from manyhands.scripts.run.own_workers import add_named_workers
+from manyhands.scripts.run.source import ScriptSource
 from manyhands.training.machine_facts import collect_machine_environment
 from tests.scripts.user_loop.launching import PATIENCE_S, RUN, command, needs, run
 
@@ -166,7 +166,7 @@ def test_flags_overrule_torchruns_variables(head, line, variables, expected, mon
     monkeypatch.setattr(os, "environ", os.environ | {f"PET_{name}": x for name, x in variables.items()})
     monkeypatch.setattr(script, "_run_own", lambda *_, **__: launched.append(None))
     monkeypatch.setattr(
-        "manyhands.scripts.user_loop.run.elastic.ElasticRun.launch",
+        "manyhands.scripts.run.elastic.ElasticRun.launch",
         lambda job, _, size, *__, **___: launched.append((size, job.most_machines)),
     )
     assert cli.main(["run", *line.split(), write(head)]) == 0

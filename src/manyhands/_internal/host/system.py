@@ -153,7 +153,7 @@ def _list_windows_speeds() -> list[float]:
 
 # -- native code -------------------------------------------------------------------------------------------------------
 
-NATIVE_FOLDER = Path(__file__).parents[2] / "engine" / "operators" / "native"
+NATIVE_FOLDER = Path(__file__).parents[2] / "engine" / "kernels" / "native"
 #: The fields of ``OpenMP`` in ``native/runtime/system.h``.
 OPENMP_FUNCTIONS = (
     "GOMP_parallel" if sys.platform == "linux" else "__kmpc_fork_call",

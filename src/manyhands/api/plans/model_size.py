@@ -19,7 +19,7 @@ from manyhands.api.tasks import user_objects
 from manyhands.api.tasks.user_objects import build_model_and_data, build_within_limits, count_parameters_B
 from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.tasks.data import Dataset, Splits

@@ -60,7 +60,7 @@ def get_dry_run_settings(args: argparse.Namespace, program: str = "") -> dict[st
 
     At a terminal, ask for confirmation if existing files cannot be protected from the user's script.
     """
-    from manyhands.scripts.user_loop.dry_run import protection
+    from manyhands.scripts.dry_run import protection
 
     settings: dict[str, Any] = {"unprotected": "unprotected" in args}
     if "no_progress" not in args and "quiet" not in args:

@@ -13,12 +13,12 @@ from typing import Any
 from manyhands._internal import cuda_requests, recording_mode, shortcuts
 from manyhands._internal.cache import hash_key
 from manyhands.cli.output import print_note
-from manyhands.engine.autostart import launcher
-from manyhands.engine.autostart.workspace import overlay
 from manyhands.errors import BadInput, UnknownName
-from manyhands.scripts.sweeps.folder import SweepFolder
-from manyhands.scripts.sweeps.metrics import parse_metrics
-from manyhands.scripts.sweeps.settings import (
+from manyhands.launch.script import launcher
+from manyhands.scripts.run.source import check_script
+from manyhands.scripts.sweep.folder import SweepFolder
+from manyhands.scripts.sweep.metrics import parse_metrics
+from manyhands.scripts.sweep.settings import (
     TRIAL,
     SettingsGrid,
     fill_words,
@@ -26,10 +26,10 @@ from manyhands.scripts.sweeps.settings import (
     parse_values,
     read_settings,
 )
-from manyhands.scripts.sweeps.slots import chooses_own_gpu, list_gpus
-from manyhands.scripts.sweeps.summary import list_repetitions
-from manyhands.scripts.sweeps.sweep import ScriptSweep, hash_code, hash_configurations, list_code, read_code
-from manyhands.scripts.user_loop.run.source import check_script
+from manyhands.scripts.sweep.slots import chooses_own_gpu, list_gpus
+from manyhands.scripts.sweep.summary import list_repetitions
+from manyhands.scripts.sweep.sweep import ScriptSweep, hash_code, hash_configurations, list_code, read_code
+from manyhands.scripts.workspace import overlay
 
 MAX_COUNT = 4096
 _OPTION_VARIABLES = cuda_requests.VARIABLE, shortcuts.VARIABLE, recording_mode.VARIABLE, overlay.VARIABLE

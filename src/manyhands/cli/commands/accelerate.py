@@ -51,7 +51,7 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Replace this process by the user's script, or with ``--compare`` return the comparison."""
-    from manyhands.engine.autostart import launcher
+    from manyhands.launch.script import launcher
 
     words = getattr(args, "words", [])
     command = words[1:] if words[:1] == ["--"] else words
@@ -87,7 +87,7 @@ def _compare(args: argparse.Namespace, command: list[str], report: Path | None) 
     with paused_gc():
         from manyhands._internal.reports.terminal import render_json
         from manyhands.cli.documents.accelerate import build_document
-        from manyhands.scripts.user_loop.compare import procedure
+        from manyhands.scripts.accelerate.compare import procedure
 
     settings = get_given_options(args, "is_module", "timeout_s") | get_dry_run_settings(args, command[0])
     comparison = procedure.compare(command, **settings)

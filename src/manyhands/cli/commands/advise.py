@@ -37,7 +37,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     """Time the user's training script, and report its measured or predicted speed-up with more workers."""
     with paused_gc():
         from manyhands.cli.documents.advise import build_document
-        from manyhands.scripts.user_loop.advise import procedure
+        from manyhands.scripts.advise import procedure
 
     settings = get_given_options(args, "workers", "seconds", "timeout_s")
     advice = procedure.advise(args.script, args.arguments, **settings, **get_dry_run_settings(args))

@@ -20,7 +20,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     """Take over the hosts of a sweep, or of a run, whose workers print its result. This also executes ``stop``."""
     from manyhands.cli.hosts.attach import follow_run
     from manyhands.cli.sweeping import follow_sweep
-    from manyhands.scripts.sweeps.folder import SweepFolder
+    from manyhands.scripts.sweep.folder import SweepFolder
 
     if (folder := SweepFolder(args.run)).has_sweep():
         return follow_sweep(folder, args.command)

@@ -42,7 +42,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     """Compare the user's script on several workers with one process; the exit status is 1 if they differ."""
     with paused_gc():
         from manyhands.cli.documents.check import build_document
-        from manyhands.scripts.user_loop.check import procedure
+        from manyhands.scripts.check import procedure
         from manyhands.training.plan import Plan
 
     plan_options = get_given_options(args, *(name for name in vars(Plan()) if name != "timeout_s"))

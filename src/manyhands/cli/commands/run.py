@@ -50,7 +50,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     with paused_gc(), patch.dict(os.environ, TORCH_CPP_LOG_LEVEL=os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR")):
         import torch  # noqa: F401  # each launcher needs it
 
-        from manyhands.scripts.user_loop.run import script
+        from manyhands.scripts.run import script
 
     script.run(
         args.program,

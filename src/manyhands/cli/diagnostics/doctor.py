@@ -25,7 +25,7 @@ from manyhands._internal.reports.document import Definitions, Document, Element,
 from manyhands.communication import get_transport
 from manyhands.communication.transports import choose_default_transport, list_process_transports, transports
 from manyhands.communication.transports.mpi import mpiexec
-from manyhands.engine.operators.bindings import kernels, library
+from manyhands.engine.kernels.bindings import kernels, library
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import SUM_RANKS

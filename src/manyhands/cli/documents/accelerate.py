@@ -3,9 +3,9 @@
 import dataclasses
 
 from manyhands._internal.reports.document import Document
-from manyhands.scripts.user_loop.check.verdict import format_error
-from manyhands.scripts.user_loop.compare.procedure import AccelerationComparison
-from manyhands.scripts.user_loop.compare.verdict import SnapshotDifference
+from manyhands.scripts.accelerate.compare.procedure import AccelerationComparison
+from manyhands.scripts.accelerate.compare.verdict import SnapshotDifference
+from manyhands.scripts.check.verdict import format_error
 
 _OUTCOMES = {
     "equal": "the results agree",

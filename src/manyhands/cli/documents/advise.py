@@ -3,7 +3,7 @@
 from manyhands._internal.reports.document import Document, Element, Section
 from manyhands._internal.reports.formatting import format_ms
 from manyhands._internal.reports.table import Table
-from manyhands.scripts.user_loop.advise.result import AdviceRow, ScriptAdvice
+from manyhands.scripts.advise.result import AdviceRow, ScriptAdvice
 
 
 def build_document(advice: ScriptAdvice) -> Document:

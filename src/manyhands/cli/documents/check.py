@@ -4,7 +4,7 @@ import textwrap
 from typing import Any
 
 from manyhands._internal.reports.document import Document
-from manyhands.scripts.user_loop.check.verdict import CheckVerdict, format_error
+from manyhands.scripts.check.verdict import CheckVerdict, format_error
 
 LINE_WIDTH = 110
 

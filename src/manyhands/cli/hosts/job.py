@@ -28,7 +28,6 @@ from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_lo
 from manyhands._internal.model_names import find_export_fingerprints, name_model_folder
 from manyhands._internal.own_files import is_foreign, reject_foreign
 from manyhands.communication.topology import parse_mesh
-from manyhands.engine.autostart.launcher import check_program, list_python_options
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.files.names import format_names, is_below, is_private, iter_parents
@@ -40,8 +39,9 @@ from manyhands.launch.hosts.job import (
     InputFiles,
     iter_path_candidates,
 )
-from manyhands.scripts.sweeps.sweep import ScriptSweep
-from manyhands.scripts.user_loop.run.source import ScriptSource, check_script
+from manyhands.launch.script.launcher import check_program, list_python_options
+from manyhands.scripts.run.source import ScriptSource, check_script
+from manyhands.scripts.sweep.sweep import ScriptSweep
 from manyhands.tasks.data.user_files.spec import is_path, parse_file_spec
 from manyhands.training.task import Task
 
@@ -142,7 +142,7 @@ def build_sweep_job(options: Mapping[str, Any], sweep: ScriptSweep, out: Path) -
         hosts=options["hosts"],
         inputs=collector.build(),
         variables=dict(sweep.variables) | read_variables(options) | _list_links(options),
-        entry="manyhands.scripts.sweeps.spool",
+        entry="manyhands.scripts.sweep.spool",
         grace_s=_read_grace_s(options),
         has_peers=False,
     )

@@ -13,18 +13,18 @@ from manyhands._internal.host import placement, system
 from manyhands._internal.host_paths import LINKS_VARIABLE, link_sent_paths
 from manyhands.cli import options
 from manyhands.cli.commands import run
-from manyhands.engine.autostart.launcher import list_python_words
-from manyhands.engine.autostart.record import StartRecord, format_cpus
 from manyhands.launch import environment
 from manyhands.launch.hosts.events import NOTICE_VARIABLE, notify_supervisor, read_attempt
 from manyhands.launch.hosts.files.originals import find_original
 from manyhands.launch.hosts.job import PYTHON_OPTIONS_VARIABLE, REPORTS_VARIABLE, TORCHRUN_VARIABLE
 from manyhands.launch.interruption import interrupt_on_sigterm
+from manyhands.launch.script.launcher import list_python_words
+from manyhands.launch.script.record import StartRecord, format_cpus
 
 _TRAINING_MODULES = "manyhands.training.preload", "manyhands.communication.transports.gloo.communicator"
 #: What the ranks of a command import anyway. Those of `run` are new Pythons, and torch only counts the GPUs here.
 _PRELOADED = {
-    "run": ("torch", "manyhands.scripts.user_loop.run.source"),
+    "run": ("torch", "manyhands.scripts.run.source"),
     "train": (*_TRAINING_MODULES, "manyhands.api.train", "manyhands.cli.documents.run_summary"),
 }
 
@@ -50,7 +50,7 @@ def _count_threads(given: int) -> int:
 
 def _become_script(args: argparse.Namespace) -> int:
     """Replace this process by ``python script.py``."""
-    from manyhands.scripts.user_loop.run.source import ScriptSource
+    from manyhands.scripts.run.source import ScriptSource
 
     given = {name: x for name, x in run.get_options(args).items() if name != "workers"}  # those are on all hosts
     is_for_torchrun, threads = bool(os.environ.get(TORCHRUN_VARIABLE)), _count_threads(given.get("threads", 0))
@@ -64,7 +64,7 @@ def _become_script(args: argparse.Namespace) -> int:
         "edited": args.program if original else "",
     }
     record = StartRecord(
-        role="manyhands.scripts.user_loop.run.rank:attach",
+        role="manyhands.scripts.run.rank:attach",
         settings=json.dumps(settings),
         cpus="" if ScriptSource(args.program, is_module=is_module).places_itself else format_cpus(),
         threads=str(threads),

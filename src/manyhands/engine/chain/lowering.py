@@ -22,7 +22,7 @@ from manyhands._internal.torch_compat.autograd import gradient_hooks, post_accum
 from manyhands._internal.torch_compat.modules import BatchNormBase, has_call_hooks, has_global_module_hooks
 from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.engine.chain.torch_functions import HANDLERS, UnsupportedModel, UnsupportedUserCode
-from manyhands.engine.operators.bindings.chain import (
+from manyhands.engine.kernels.bindings.chain import (
     BatchNormLayer,
     ChainLayer,
     ConvolutionLayer,

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands._internal.torch_compat.kernels import builtin_avg_pool2d, builtin_gelu, builtin_linear
-from manyhands.engine.operators.bindings.chain import (
+from manyhands.engine.kernels.bindings.chain import (
     BatchNormLayer,
     ChainLayer,
     ConvolutionLayer,

@@ -4,7 +4,7 @@
     mh.operators.replace(model, inputs, workspace="64MB")    # by measurement
 
 `drop_ins` is the registry: a new operator is one file and one line there. `tuning` measures and chooses
-algorithms; `bindings` calls the native library. Importing this package does not import torch.
+algorithms. Importing this package does not import torch.
 
 An operator subclasses the module that it replaces, and runs on torch's OpenMP threads so as not to compete with them.
 """

@@ -31,7 +31,7 @@ from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
-from manyhands.engine.operators.bindings.kernels import is_torch_tracing
+from manyhands.engine.kernels.bindings.kernels import is_torch_tracing
 from manyhands.errors import UnknownName
 from manyhands.tasks.models.architectures.input_shape import check_sample_shape, flatten_samples
 

@@ -25,7 +25,7 @@ from torch.nn import functional as F
 
 from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
-from manyhands.engine.operators.bindings.kernels import is_torch_tracing
+from manyhands.engine.kernels.bindings.kernels import is_torch_tracing
 from manyhands.errors import BadInput, UnknownName
 from manyhands.tasks.models.architectures.input_shape import check_sample_shape, flatten_samples
 

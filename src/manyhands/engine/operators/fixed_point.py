@@ -22,7 +22,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from manyhands._internal.torch_compat.tensors import tensor_version
-from manyhands.engine.operators.bindings.kernels import can_compute, load_kernel, pack, point_to
+from manyhands.engine.kernels.bindings.kernels import can_compute, load_kernel, pack, point_to
 from manyhands.errors import BadInput
 
 #: 2 · 127 · 127 < 2¹⁵, so a pair of products fits a signed 16-bit word.

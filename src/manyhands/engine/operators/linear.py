@@ -19,14 +19,14 @@ from torch.nn import functional as F
 
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat.modules import own_children, own_parameters
-from manyhands.engine.operators import fixed_point
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.bindings.kernels import (
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.bindings.kernels import (
     can_compute,
     is_plain,
     is_torch_tracing,
     multiply,
 )
+from manyhands.engine.operators import fixed_point
 from manyhands.engine.operators.operator import TORCH, Operator, can_replace_torch
 
 BLOCKED, INT8 = "blocked", "int8"

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.contexts import saved_tensors_hooks
-from manyhands.engine.operators.bindings.kernels import can_compute
+from manyhands.engine.kernels.bindings.kernels import can_compute
 from manyhands.errors import BadInput, UnknownName
 
 #: Algorithms of every operator: torch's own, and the one that `Operator.suggest_algorithm` names.

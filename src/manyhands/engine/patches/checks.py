@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from manyhands._internal.comparison import is_close
 from manyhands._internal.torch_times import TorchTime
-from manyhands.engine.operators.bindings.tensor_list import is_dense_anywhere
+from manyhands.engine.kernels.bindings.tensor_list import is_dense_anywhere
 from manyhands.engine.tape.defer.weights import has_concurrent_writers
 
 log = logging.getLogger(__name__)

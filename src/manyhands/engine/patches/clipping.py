@@ -22,10 +22,10 @@ from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.autograd import CLIP_WITH_NORM, TOTAL_NORM
 from manyhands._internal.torch_compat.tensors import allocate_strided, increment_versions
 from manyhands._internal.torch_patches import patch_torch
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.kernels import load_kernel
-from manyhands.engine.operators.bindings.tensor_list import (
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.kernels import load_kernel
+from manyhands.engine.kernels.bindings.tensor_list import (
     TensorList,
     is_dense,
     is_intercepted,

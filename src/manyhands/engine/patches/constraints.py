@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.distributions import constraints
 
 from manyhands._internal.torch_patches import patch_torch
-from manyhands.engine.operators.bindings.tensor_list import is_intercepted
+from manyhands.engine.kernels.bindings.tensor_list import is_intercepted
 
 MAX_VALUES = 12
 #: Torch lets a sum be 1e-6 off. Each of its additions in float32 may take up to 6e-8 of that.

@@ -17,7 +17,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from manyhands._internal.torch_compat.kernels import foreach_add_, fused_adam_, fused_adamw_, fused_sgd_
 from manyhands._internal.torch_compat.tensors import increment_versions
-from manyhands.engine.operators.bindings.tensor_list import TensorList, is_dense_anywhere
+from manyhands.engine.kernels.bindings.tensor_list import TensorList, is_dense_anywhere
 from manyhands.engine.patches.update_kernel import MAX_OPTIONS, GroupLayout, UnsupportedUpdate, require_same_order
 from manyhands.engine.tape.backends.gpu import Gpu
 

@@ -23,8 +23,8 @@ from manyhands._internal.torch_compat.modules import (
     own_children,
 )
 from manyhands._internal.torch_lookup import explain_missing
-from manyhands.engine.operators.bindings import library
-from manyhands.engine.operators.bindings.kernels import is_torch_tracing
+from manyhands.engine.kernels.bindings import library
+from manyhands.engine.kernels.bindings.kernels import is_torch_tracing
 from manyhands.engine.operators.common.class_swap import is_replaceable
 from manyhands.engine.operators.operator import Operator
 from manyhands.engine.tape.follow.single_calls import dispatch

@@ -38,17 +38,17 @@ from manyhands._internal.torch_compat.optimizers import (
 )
 from manyhands._internal.torch_compat.tensors import increment_versions
 from manyhands._internal.torch_times import TorchTime
-from manyhands.engine.operators.bindings import library, updates
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.kernels import deferral, load_kernel
-from manyhands.engine.operators.bindings.tensor_list import (
+from manyhands.engine.kernels.bindings import library, updates
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.kernels import deferral, load_kernel
+from manyhands.engine.kernels.bindings.tensor_list import (
     TensorList,
     count_threads,
     is_dense,
     is_intercepted,
     plan_intercepted,
 )
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.patches.checks import CHECK_FACTOR, UpdateCheck
 from manyhands.engine.patches.fused_update import FUSED_CLASSES, FusedUpdateCall
 from manyhands.engine.patches.python_update.deferral import UpdateDeferral

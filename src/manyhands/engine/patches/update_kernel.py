@@ -10,13 +10,13 @@ from torch import Tensor
 from torch.optim import SGD, Adadelta, Adagrad, Adam, AdamW, RMSprop
 
 from manyhands._internal.torch_compat.tensors import increment_versions
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.tensor_list import (
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.tensor_list import (
     TensorList,
     is_dense,
     plan_threads,
 )
-from manyhands.engine.operators.bindings.updates import find_square_root
+from manyhands.engine.kernels.bindings.updates import find_square_root
 from manyhands.tasks.optim.update_rules import UpdateFunction, adadelta_, adagrad_, adam_, rmsprop_, sgd_
 
 ParamGroup = Mapping[str, Any]

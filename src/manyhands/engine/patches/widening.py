@@ -17,8 +17,8 @@ from manyhands._internal.operator_hooks import OperatorHooks
 from manyhands._internal.torch_compat.operators import CPU_FLASH_ATTENTION
 from manyhands._internal.torch_compat.tensors import storage_id
 from manyhands._internal.torch_patches import patch_torch
+from manyhands.engine.kernels.bindings.kernels import count_threads
 from manyhands.engine.operators import half_precision
-from manyhands.engine.operators.bindings.kernels import count_threads
 from manyhands.engine.tape.compile.executable import run_kernel
 from manyhands.engine.tape.ir.sizes import can_broadcast
 from manyhands.engine.tape.ir.switches import count_block

@@ -15,12 +15,12 @@ from manyhands._internal.host import socket_paths, system
 from manyhands._internal.host.placement import BINDING_VARIABLES
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transports.mpi.launcher import MPI_MISMATCH_MESSAGE, build_environment, mpiexec
-from manyhands.engine.autostart.launcher import list_python_words
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
 from manyhands.launch.groups.scripts import ScriptStart
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.protocol import WorkerHello
+from manyhands.launch.script.launcher import list_python_words
 from manyhands.launch.supervision.processes import signal_processes, wait_for_exit
 from manyhands.launch.supervision.signals import FAILURE_GRACE_S
 from manyhands.launch.transfer.messages import decode, encode

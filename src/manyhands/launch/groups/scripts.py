@@ -12,9 +12,9 @@ from typing import Any
 
 from manyhands._internal.host import system
 from manyhands.communication import get_transport
-from manyhands.engine.autostart.record import StartRecord
 from manyhands.launch.groups.process_group import SubprocessGroup
 from manyhands.launch.hash_seed import add_hash_seed
+from manyhands.launch.script.record import StartRecord
 from manyhands.launch.transfer.messages import encode
 from manyhands.launch.worker_process import WorkerSetup
 

@@ -13,8 +13,8 @@ from typing import Any, NoReturn
 
 from manyhands import errors
 from manyhands._internal.host.exit_codes import describe_exit_code
-from manyhands.engine.autostart.script_end import count_enclosing_frames
 from manyhands.errors import ManyhandsError, PeerLost, WorkerFailed
+from manyhands.launch.script.script_end import count_enclosing_frames
 from manyhands.launch.transfer.messages import message_type
 
 #: Files of ours that only pass on calls of a user's code.
@@ -24,9 +24,9 @@ _FORWARDING_FILES = (
     "api/tasks/user_objects.py",
     "api/plans/resolve_plan.py",
     "launch/script_worker.py",
-    "engine/autostart/script_end.py",
-    "scripts/user_loop/run/job.py",
-    "scripts/user_loop/run/rank.py",
+    "launch/script/script_end.py",
+    "scripts/run/job.py",
+    "scripts/run/rank.py",
     "cli/hosts/rank.py",
     "cli/__init__.py",
     "scripts/user_loop/step/torch_hooks.py",

@@ -26,10 +26,10 @@ from torch import Tensor, nn
 from manyhands._internal.patching import patch_attribute
 from manyhands._internal.torch_compat.modules import BatchNormBase
 from manyhands.communication.communicator import SUMMABLE_DTYPES, Communicator
-from manyhands.engine.sync_batch_norm import EXCHANGE_REASON, GlobalStatistics, get_forward
 from manyhands.engine.tape import interception
 from manyhands.errors import BadInput, OutOfStep
 from manyhands.parallel.interfaces import Batch, from_wire, to_wire
+from manyhands.parallel.replica.sync_batch_norm import EXCHANGE_REASON, GlobalStatistics, get_forward
 
 
 class WholeBatch:

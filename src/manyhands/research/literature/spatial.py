@@ -48,10 +48,10 @@ from manyhands.communication.autograd_collectives import (
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import split_evenly
 from manyhands.engine.operators.common.class_swap import has_torch_class
-from manyhands.engine.sync_batch_norm import track_statistics
 from manyhands.errors import BadInput
 from manyhands.parallel.partitions.tensor.modules import PartitionedModules, replace_module
 from manyhands.parallel.partitions.tensor.sequence import flatten_sequential, is_elementwise
+from manyhands.parallel.replica.sync_batch_norm import track_statistics
 from manyhands.tasks.models.architectures.cnn import ChannelsLast
 
 Bounds = list[tuple[int, int]]

@@ -12,7 +12,7 @@ from manyhands._internal.call_stack import CodeOwner, find_user_frames, get_owne
 
 _TORCH_DIR = os.path.dirname(torch.__file__) + os.sep
 _PACKAGE_DIR = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
-_USER_LOOP_DIR = os.path.dirname(__file__) + os.sep
+_SCRIPTS_DIR = os.path.dirname(os.path.dirname(__file__)) + os.sep
 #: These files pass the user's own calls on to torch.
 _FORWARDING_FILES = (
     torch_patches.__file__,
@@ -59,7 +59,7 @@ def is_called_by_manyhands() -> bool:
     """Return whether the current call into torch comes from manyhands itself, e.g. an engine, and not the user."""
     frame = sys._getframe(1)
     while frame.f_back is not None and (
-        frame.f_code.co_filename.startswith((_TORCH_DIR, _USER_LOOP_DIR, *_FORWARDING_FILES))
+        frame.f_code.co_filename.startswith((_TORCH_DIR, _SCRIPTS_DIR, *_FORWARDING_FILES))
         or frame.f_code.co_name == "handle_torch_function"
     ):
         frame = frame.f_back

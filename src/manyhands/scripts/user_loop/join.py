@@ -19,15 +19,15 @@ from manyhands._internal.host import placement, process_memory
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.engine.autostart.record import read_options, read_torchrun_settings
-from manyhands.engine.operators.bindings.kernels import limit_threads_to_quota
+from manyhands.engine.kernels.bindings.kernels import limit_threads_to_quota
 from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
+from manyhands.launch.script.exit_status import ScriptExitHook, describe_exit, get_exit_status
+from manyhands.launch.script.record import read_options, read_torchrun_settings
 from manyhands.parallel.interfaces import Strategy
 from manyhands.parallel.strategies.parameter_server.server import run_servers
 from manyhands.scripts.user_loop.coordination.random_streams import broadcast_random_state as broadcast_random_state
 from manyhands.scripts.user_loop.coordination.random_streams import check_early_draws
 from manyhands.scripts.user_loop.plan import get_changed_options, resolve_loop_plan
-from manyhands.scripts.user_loop.run.exit_status import ScriptExitHook, describe_exit, get_exit_status
 from manyhands.scripts.user_loop.survival import leave_group, outlast_losses
 from manyhands.scripts.user_loop.worker import LoopWorker
 from manyhands.training.machine_facts import collect_machine_environment, equalize_threads

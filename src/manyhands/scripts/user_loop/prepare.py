@@ -20,7 +20,7 @@ from manyhands._internal.torch_compat.optimizers import STEP_UNSCALES
 from manyhands.communication.communicator import Communicator
 from manyhands.engine.acceleration import yield_to_worker
 from manyhands.engine.compiled import compile_call
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.patches.layers import use_native_layers
 from manyhands.engine.patches.optimizer_step import use_native_update
 from manyhands.engine.tape import support

@@ -24,7 +24,7 @@ from manyhands.errors import BadInput, PeerLost
 from manyhands.launch.hosts.files.barrier import has_other_hosts, share_files
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.parallel.strategies.common.step_sync import all_gather_json
-from manyhands.scripts.user_loop import checkpoints
+from manyhands.scripts.user_loop import checkpoints, signals
 from manyhands.scripts.user_loop.checkpoints import save_interrupted
 from manyhands.scripts.user_loop.coordination.async_coordinator import AsyncCoordinator
 from manyhands.scripts.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, ReduceMessage
@@ -35,7 +35,6 @@ from manyhands.scripts.user_loop.loading.prepared_loader import DividedLoader
 from manyhands.scripts.user_loop.losses.terms import LossTerm
 from manyhands.scripts.user_loop.prepare import PreparedObjects
 from manyhands.scripts.user_loop.progress import LoopProgress
-from manyhands.scripts.user_loop.run import signals
 from manyhands.scripts.user_loop.step.torch_hooks import (
     BackwardCall,
     GradFn,

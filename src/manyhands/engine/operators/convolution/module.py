@@ -11,8 +11,8 @@ from torch.nn import functional
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.modules import conv_forward, conv_pad_widths
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.operators import convolution
-from manyhands.engine.operators.bindings import kernels
 from manyhands.engine.operators.convolution.algorithm import ConvAlgorithm, ConvOperands, get_conv_algorithm
 from manyhands.engine.operators.convolution.problem import FLOAT_B, ConvAxis, ConvPass, ConvProblem
 from manyhands.engine.operators.convolution.rule import choose_conv_algorithm

@@ -10,7 +10,7 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import ClassVar, NamedTuple
 
-from manyhands.engine.operators.bindings import kernels
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.operators.convolution.algorithm import ConvAlgorithm, ConvOperands
 from manyhands.engine.operators.convolution.problem import FLOAT_B, ConvPass, ConvProblem, PixelBox, ceil_div
 

@@ -6,7 +6,7 @@ on one core with AVX2 (Zen 3). On other processors, where nothing was measured, 
 
 import functools
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators.convolution.algorithm import get_conv_algorithm
 from manyhands.engine.operators.convolution.depthwise import supports_strip_kernel
 from manyhands.engine.operators.convolution.native import get_panel_width

@@ -34,7 +34,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import linear
 
-from manyhands.engine.operators.bindings.kernels import is_plain, is_torch_tracing
+from manyhands.engine.kernels.bindings.kernels import is_plain, is_torch_tracing
 from manyhands.engine.operators.recurrence.stack import GATES, backward_by_autograd, step_cell
 from manyhands.errors import BadInput, UnknownName
 

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from manyhands.engine.operators.bindings.kernels import Pointer, load_kernel, load_timed_kernel, pack, point_to
+from manyhands.engine.kernels.bindings.kernels import Pointer, load_kernel, load_timed_kernel, pack, point_to
 from manyhands.engine.operators.recurrence.stack import GATES, RecurrentSweep, StackShape, SweepOperands
 
 #: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the L2 cache. Wide layers

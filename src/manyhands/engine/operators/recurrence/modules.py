@@ -27,7 +27,7 @@ from manyhands._internal.torch_compat.contexts import (
     is_in_transform,
     is_jit_tracing,
 )
-from manyhands.engine.operators.bindings.kernels import is_torch_tracing
+from manyhands.engine.kernels.bindings.kernels import is_torch_tracing
 from manyhands.engine.operators.gpu import recurrent as gpu
 from manyhands.engine.operators.operator import AUTO, TORCH, Operator, can_replace_torch
 from manyhands.engine.operators.recurrence.arguments import RecurrentArguments, infer_stack_shape

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat.compiler import disable_compiler_lazily, is_compiler_loaded
 from manyhands._internal.torch_compat.tensors import has_storage
-from manyhands.engine.operators.bindings.kernels import is_plain
+from manyhands.engine.kernels.bindings.kernels import is_plain
 from manyhands.engine.operators.operator import TORCH
 from manyhands.engine.operators.recurrence.budget import BudgetUsage, SweepMethod
 from manyhands.engine.operators.recurrence.schedule import RecomputationSchedule, TapeAction

@@ -29,7 +29,7 @@ from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
 from manyhands._internal.torch_compat.contexts import is_profiling, record_allocations_B
 from manyhands._internal.torch_compat.trees import tree_leaves
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators.common.class_swap import check_model
 from manyhands.engine.operators.common.layer_calls import LayerCall, record_layer_calls
 from manyhands.engine.operators.operator import TORCH

@@ -22,10 +22,10 @@ from manyhands._internal.torch_compat.operators import FOREACH_PREFIX
 from manyhands._internal.torch_compat.optimizers import SET_GRAD_ENABLED
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
 from manyhands._internal.torch_compat.tensors import increment_versions, make_layout_check, swap_tensors
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.kernels import count_threads, load_kernel
-from manyhands.engine.operators.bindings.tensor_list import is_dense
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.kernels import count_threads, load_kernel
+from manyhands.engine.kernels.bindings.tensor_list import is_dense
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.patches.checks import CHECK_FACTOR
 from manyhands.engine.patches.python_update.program import (
     FORMULAS,

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.kernels import count_threads
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.kernels import count_threads
 from manyhands.engine.patches.checks import ElementSample
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.executable import Executable

@@ -13,7 +13,7 @@ from torch import Tensor
 from manyhands._internal.draws import call_operator, find_seeded_overload, fork_generator
 from manyhands._internal.torch_compat.kernels import FOREACH_COPY
 from manyhands._internal.torch_compat.operators import operator_name
-from manyhands.engine.operators.bindings.kernels import count_threads
+from manyhands.engine.kernels.bindings.kernels import count_threads
 from manyhands.engine.tape.backends.backend import Backend, ProgramMemory
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.passes import remove_dead, run_pass

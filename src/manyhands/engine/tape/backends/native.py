@@ -5,8 +5,8 @@ from collections.abc import Collection, Mapping, Sequence
 import torch
 from torch import Tensor
 
+from manyhands.engine.kernels.bindings.kernels import count_threads
 from manyhands.engine.operators import half_precision
-from manyhands.engine.operators.bindings.kernels import count_threads
 from manyhands.engine.tape.backends.backend import Backend, ProgramMemory
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.executable import Executable, NativeProgram

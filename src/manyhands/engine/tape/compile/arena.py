@@ -10,7 +10,7 @@ import torch
 
 from manyhands._internal.host import system
 from manyhands._internal.signal_errors import unless_signaled
-from manyhands.engine.operators.bindings.kernels import load_kernel, point_to
+from manyhands.engine.kernels.bindings.kernels import load_kernel, point_to
 from manyhands.engine.tape.ir.instructions import Instruction, ProgramBuffer
 from manyhands.engine.tape.ir.sizes import get_hint
 

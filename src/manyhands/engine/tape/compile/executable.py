@@ -22,9 +22,9 @@ from torch import Tensor
 
 from manyhands._internal.draws import call_operator, find_seeded_overload, fork_generator
 from manyhands._internal.torch_compat.operators import operator_name
-from manyhands.engine.operators.bindings import kernels, library
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import kernels, library
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import Arena, Placement
 from manyhands.engine.tape.compile.program import BackendProgram, ShapeDependsOnValues
 from manyhands.engine.tape.ir import verifier

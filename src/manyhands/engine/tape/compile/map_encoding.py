@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.tape.ir.instructions import Kernel, ProgramBuffer, View
 from manyhands.engine.tape.ir.maps import (
     MAX_DIMS,

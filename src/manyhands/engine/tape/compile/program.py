@@ -11,8 +11,8 @@ from torch import Tensor
 
 from manyhands._internal.draws import GENERATOR
 from manyhands._internal.torch_compat.operators import operator_name
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.ir.instructions import Instruction, PauseInstruction, ProgramBuffer, TorchCall, View
 from manyhands.engine.tape.ir.printer import format_code

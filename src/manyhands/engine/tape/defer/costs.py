@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript, iter_slots
 from manyhands.engine.tape.ir.deferrable import GPU_ATTENTION, get_name
 from manyhands.engine.tape.ir.instructions import flatten

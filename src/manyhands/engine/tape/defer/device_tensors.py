@@ -17,8 +17,8 @@ from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat.kernels import foreach_copy_
 from manyhands._internal.torch_compat.modes import EagerDispatchMode
 from manyhands._internal.torch_compat.tensors import has_storage, storage_id, tensor_version
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.defer.inputs import InputTables, StepInput, StepInputs, plan_form_check
 from manyhands.engine.tape.defer.recovery import Edit
 from manyhands.engine.tape.defer.weights import StepWeights, is_exported

@@ -30,8 +30,8 @@ from manyhands._internal.torch_compat.tensors import (
     tensor_version,
     view_base,
 )
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.defer.placeholders import Computation, can_be_replaced, fill, make_placeholder
 from manyhands.engine.tape.defer.recovery import Edit

@@ -30,8 +30,8 @@ from manyhands._internal.torch_compat.tensors import (
     storage_id,
     swap_tensors,
 )
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.ir.calls import TensorMetadata
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 

@@ -16,9 +16,9 @@ from manyhands._internal.torch_compat.contexts import (
     saved_tensors_hooks,
 )
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.tensor_list import plan_has_duals
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.tensor_list import plan_has_duals
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.operators.half_precision import is_widened
 from manyhands.engine.tape.defer.cached_casts import has_stale_casts
 from manyhands.engine.tape.ir.reasons import Cause, Reason

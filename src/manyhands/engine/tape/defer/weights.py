@@ -19,8 +19,8 @@ from torch import Tensor
 
 from manyhands._internal.host.process_memory import FileMapping, list_file_mappings
 from manyhands._internal.torch_compat.tensors import has_storage, make_layout_check, storage_id, tensor_version
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.defer.bounds import FREE_INPUTS_B
 from manyhands.engine.tape.defer.costs import BYTE_S, StepCost

@@ -18,8 +18,8 @@ from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
 from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled, is_in_backward, is_jit_tracing
 from manyhands._internal.torch_compat.modes import function_mode_count, without_function_modes
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, own_children, own_parameters
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.defer.cached_casts import held, note_casts
 from manyhands.engine.tape.follow import interception, rewrites
 from manyhands.engine.tape.follow.boundaries import CALLER_FRAMES, find_site

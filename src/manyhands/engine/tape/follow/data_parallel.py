@@ -16,8 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 from manyhands._internal.torch_compat.distributed import ACTIVE_DDP, DDP_ENTRY, DDP_EXIT, has_ordered_hooks
 from manyhands._internal.torch_compat.modes import without_dispatch_modes, without_function_modes
 from manyhands._internal.torch_patches import Patch
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 from manyhands.engine.tape.replay.gradients import mark_reduced
 

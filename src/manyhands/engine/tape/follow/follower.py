@@ -19,9 +19,9 @@ from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat.compiler import get_frame_compiler, is_under_compiler
 from manyhands._internal.torch_compat.contexts import get_backward_number, is_in_backward, is_profiling
 from manyhands._internal.torch_compat.modes import dispatch_mode_count, function_mode_count, push_function_mode
-from manyhands.engine.operators.bindings import kernels
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import kernels
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import MAX_WAIT_S
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON

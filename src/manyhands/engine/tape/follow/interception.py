@@ -53,9 +53,9 @@ from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
 from manyhands._internal.torch_compat.tensors import UNDISPATCHED_METHODS, builtin_as_subclass
 from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands._internal.torch_patches import Patch, patch_torch
-from manyhands.engine.operators.bindings import kernels, library
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import kernels, library
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.operators.half_precision import FORMATS
 from manyhands.engine.tape.defer import cached_casts, placeholders, weights
 from manyhands.engine.tape.defer.surroundings import BACKWARD_IN_AUTOCAST

@@ -24,7 +24,7 @@ from manyhands._internal.torch_compat.modes import (
     without_subclasses,
 )
 from manyhands._internal.torch_compat.tensors import IDENTITY_ATTRIBUTES, list_sparse_entries
-from manyhands.engine.operators.bindings import kernels
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.operators.half_precision import is_widened
 from manyhands.engine.tape.backends import choose_backend
 from manyhands.engine.tape.defer.costs import TRANSITION_S

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.modes import are_subclasses_enabled
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.follow.step import FollowedStep, Scope
 from manyhands.engine.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engine.tape.match.arguments import CALL_ARGUMENTS

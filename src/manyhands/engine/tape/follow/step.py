@@ -30,7 +30,7 @@ from manyhands._internal.torch_compat.modes import (
 )
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
 from manyhands._internal.torch_compat.tensors import has_storage, storage_id
-from manyhands.engine.operators.bindings import kernels
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.tape.backends import choose_backend
 from manyhands.engine.tape.compile.program import ShapeDependsOnValues
 from manyhands.engine.tape.defer import cached_casts, surroundings

@@ -19,8 +19,8 @@ from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_compat.modules import has_call_hooks, plain_call
 from manyhands._internal.torch_compat.tensors import make_layout_check
 from manyhands._internal.torch_times import TorchTime
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.backends import choose_backend
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.executable import Executable

@@ -19,8 +19,8 @@ from manyhands._internal.torch_compat.modules import (
     list_call_tables,
     own_children,
 )
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.operators.common.user_code import CALL_METHODS, find_user_method
 from manyhands.engine.tape.follow.interception import is_foreign
 

@@ -11,8 +11,8 @@ from manyhands._internal.patching import get_wrapped_call
 from manyhands._internal.torch_compat.contexts import is_profiling
 from manyhands._internal.torch_compat.modes import are_subclasses_enabled, is_only_function_mode, without_function_modes
 from manyhands._internal.torch_compat.modules import has_call_hooks
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.follow.follower import Follower
 from manyhands.engine.tape.follow.steady import STEP, STORE

@@ -24,7 +24,7 @@ from manyhands._internal.shortcuts import read_disabled
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.contexts import find_checkpoint_entry
 from manyhands._internal.torch_lookup import INSTALL_HINT, TESTED_VERSIONS, explain_missing
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.version import VERSION
 
 log = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ _SELF_TEST = """
 import sys
 end = next((n for n, folder in enumerate(sys.path) if folder.endswith("-packages")), len(sys.path))
 sys.path[end:end] = sys.argv[1:]
-from manyhands.engine.autostart.selftest import main
+from manyhands.launch.script.selftest import main
 main()
 """
 
@@ -105,7 +105,7 @@ def _take_turn() -> Iterator[None]:
 
 
 def run_self_test() -> str:
-    """Run `manyhands.engine.autostart.selftest`; return what went wrong, or an empty string."""
+    """Run `manyhands.launch.script.selftest`; return what went wrong, or an empty string."""
     if not sys.executable or getattr(sys, "frozen", False):
         return "this program cannot start a Python"
     left_out = "PYTHONPATH", "PYTHONWARNINGS", "PYTHONINSPECT", recording_mode.VARIABLE

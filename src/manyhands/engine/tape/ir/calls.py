@@ -23,7 +23,7 @@ END_OF_CHECKPOINT: Any = "end of the checkpoint"
 #: These read a tensor's dispatch key or its memory themselves, so the engine wraps them.
 LEGACY_METHODS = "new", "new_tensor", "apply_"
 #: The methods that translate devices have nothing left to do when a mode calls them again.
-_KNOWN_MODULES = "torch", "manyhands.engine.cuda_as_cpu."
+_KNOWN_MODULES = "torch", "manyhands.scripts.cuda_as_cpu."
 _AUGMENTED_ASSIGNMENTS = frozenset(
     f"__{name}__" for name in ("setitem", "iand", "ior", "ixor", "ilshift", "irshift", "ifloordiv", "imod", "ipow")
 )

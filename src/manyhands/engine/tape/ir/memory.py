@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from manyhands.engine.operators.bindings.kernels import count_threads, load_kernel, point_to
+from manyhands.engine.kernels.bindings.kernels import count_threads, load_kernel, point_to
 from manyhands.engine.tape.ir.calls import CPU, TensorMetadata, copy_values_
 
 #: All threads copy and compare a larger tensor.

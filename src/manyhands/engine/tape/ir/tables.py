@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from manyhands._internal.torch_compat.tensors import allocate_strided
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.ir.instructions import View
 from manyhands.engine.tape.ir.memory import MAX_SERIAL_COPY_B, with_strides
 from manyhands.engine.tape.ir.sizes import FUNCTIONS, Guard, Real, Size, find_last_symbol

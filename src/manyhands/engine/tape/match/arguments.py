@@ -11,8 +11,8 @@ from torch import Tensor
 from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled
 from manyhands._internal.torch_compat.modes import without_modes
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.operators.half_precision import HALF_DTYPES
 from manyhands.engine.tape.ir.calls import NestedArgument, SlotRole, Transcript, TranscriptCall
 from manyhands.engine.tape.ir.switches import list_switches

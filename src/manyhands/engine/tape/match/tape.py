@@ -19,8 +19,8 @@ from manyhands._internal.call_watch import count_active_modes, get_function_name
 from manyhands._internal.draws import repeat_draws
 from manyhands._internal.torch_compat.contexts import is_in_transform
 from manyhands._internal.torch_compat.tensors import swap_tensors
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.backends.draws import ReservedDraws
 from manyhands.engine.tape.backends.graphs import GraphBackend
 from manyhands.engine.tape.compile.arena import Arena

@@ -13,9 +13,9 @@ from typing import NamedTuple
 from manyhands._internal.call_stack import find_user_frames, format_line
 from manyhands._internal.host.cpus import read_queued_s
 from manyhands._internal.torch_times import TorchTime
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.kernels import kernel_clock
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.kernels import kernel_clock
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 
 #: Takes the place of a reason for the time of steps that were logged or recorded.

@@ -10,9 +10,9 @@ import torch
 from manyhands._internal.host import process_memory
 from manyhands._internal.shortcuts import read_disabled
 from manyhands._internal.signal_errors import unless_signaled
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.kernels import count_threads
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.kernels import count_threads
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.backends.backend import Backend
 from manyhands.engine.tape.backends.graph_program import OUT_OF_MEMORY
 from manyhands.engine.tape.compile.arena import Arena

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host import system
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.tape.compile.arena import CACHE_LINE_B, Arena
 from manyhands.engine.tape.compile.executable import Executable
 from manyhands.engine.tape.compile.program import BackendProgram

@@ -27,8 +27,8 @@ from manyhands._internal.torch_compat.autograd import (
 )
 from manyhands._internal.torch_compat.kernels import clone_all, foreach_add_
 from manyhands._internal.torch_compat.tensors import count_storage_users, make_layout_check, storage_id
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.ir.memory import make_untracked_alias
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 

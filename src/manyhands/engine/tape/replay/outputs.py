@@ -14,8 +14,8 @@ from manyhands._internal.draws import repeat_draws
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands._internal.torch_compat.tensors import allocate_strided
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.defer.placeholders import fill
 from manyhands.engine.tape.ir.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots
 from manyhands.engine.tape.ir.instructions import View

@@ -16,10 +16,10 @@ from manyhands._internal import comparison
 from manyhands._internal.host import cpus, process_memory
 from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_times import TorchTime
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.kernels import count_threads
-from manyhands.engine.operators.bindings.table_verifier import format_table
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.kernels import count_threads
+from manyhands.engine.kernels.bindings.table_verifier import format_table
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.defer.costs import StepCost
 from manyhands.engine.tape.ir.calls import END_OF_STEP

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat.kernels import HAS_FUSED_UPDATES, fused_adam_, fused_adamw_, fused_sgd_
-from manyhands.engine.operators.bindings.updates import choose_fastest_update
+from manyhands.engine.kernels.bindings.updates import choose_fastest_update
 from manyhands.parallel.interfaces import Piece, StateSlice
 from manyhands.parallel.replica.updates.slice_update import ParameterSpan, SliceOptimizer, view_as_parameter
 from manyhands.tasks.optim.update_rules import UpdateFunction, UpdateRule, adam_, find_local_rule, sgd_

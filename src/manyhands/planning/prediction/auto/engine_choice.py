@@ -17,8 +17,8 @@ from manyhands.engine import engines
 from manyhands.engine.blocks import has_compiled_module
 from manyhands.engine.chain.lowering import estimate_chain_gain
 from manyhands.engine.chain.torch_functions import UnsupportedModel
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.native import NativeEngine, lower_step
-from manyhands.engine.operators.bindings import library
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.tasks.data import Splits
 from manyhands.tasks.models import losses

@@ -30,8 +30,8 @@ from manyhands._internal.torch_compat.operators import CPU_FLASH_ATTENTION, MATH
 from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import choose_process_transport
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.native import NativeEngine
-from manyhands.engine.operators.bindings import library
 from manyhands.launch.groups import fork_server
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext

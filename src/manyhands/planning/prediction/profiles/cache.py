@@ -17,7 +17,7 @@ from torch import nn
 
 from manyhands._internal.cache import Cache, hash_key
 from manyhands.communication.transports.common.events import CommOperation
-from manyhands.engine.operators.bindings import library
+from manyhands.engine.kernels.bindings import library
 from manyhands.planning.cluster.measured import OperationCurve
 from manyhands.planning.prediction.calibration.cache import describe_machine
 from manyhands.planning.prediction.context import PredictionContext

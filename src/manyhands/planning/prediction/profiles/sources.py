@@ -15,8 +15,8 @@ import torch
 
 from manyhands._internal import timing
 from manyhands.communication.transports.common.events import CommOperation
+from manyhands.engine.kernels.bindings import library
 from manyhands.engine.native import runs_in_blocks
-from manyhands.engine.operators.bindings import library
 from manyhands.engine.operators.operator import Operator
 from manyhands.errors import BadInput
 from manyhands.planning.cluster import Cluster

@@ -1,4 +1,4 @@
-"""BatchNorm over the global batch in a user's loop. `engine.sync_batch_norm` has the mathematics.
+"""BatchNorm over the global batch in a user's loop. `parallel.replica.sync_batch_norm` has the mathematics.
 
 The loop was not written for layers that communicate: worker 0 may draw samples from a generator in training mode, and a
 worker may skip a backward pass. So every exchange is announced, with the lines that have led to it. A call that not all
@@ -16,9 +16,9 @@ from torch import Tensor
 
 from manyhands._internal.patching import patch_attribute, wrap_module_call
 from manyhands._internal.torch_compat.modules import BatchNormBase
-from manyhands.engine import sync_batch_norm
 from manyhands.engine.tape import interception
 from manyhands.errors import PeerLost
+from manyhands.parallel.replica import sync_batch_norm
 from manyhands.scripts.user_loop.call_sites import list_calling_lines
 from manyhands.scripts.user_loop.coordination.collective_check import CallArbiter
 from manyhands.scripts.user_loop.coordination.messages import Event, StatisticsMessage

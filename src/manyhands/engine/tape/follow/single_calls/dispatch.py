@@ -22,7 +22,7 @@ from manyhands._internal.torch_compat.contexts import is_in_backward, is_in_cust
 from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
 from manyhands._internal.torch_compat.trees import tree_map_only
-from manyhands.engine.operators.bindings.kernels import can_compute
+from manyhands.engine.kernels.bindings.kernels import can_compute
 from manyhands.engine.tape.follow.single_calls import large_inputs, operators
 from manyhands.engine.tape.follow.single_calls.native_call import CallRule, NativeCall
 from manyhands.engine.tape.follow.single_calls.products import LargeProducts

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat.kernels import builtin_linear
+from manyhands.engine.kernels.bindings.kernels import can_compute
 from manyhands.engine.operators import linear
-from manyhands.engine.operators.bindings.kernels import can_compute
 from manyhands.engine.operators.convolution.module import analyze_call
 from manyhands.engine.operators.convolution.rule import choose_conv_algorithm
 from manyhands.engine.operators.operator import TORCH

@@ -20,8 +20,8 @@ from manyhands._internal.arguments import are_defaults
 from manyhands._internal.torch_compat.autograd import gradient_hooks
 from manyhands._internal.torch_compat.contexts import is_backward_for_all_leaves, is_in_backward, saved_tensors_hooks
 from manyhands._internal.torch_compat.kernels import builtin_linear
-from manyhands.engine.operators.bindings.kernels import can_compute
-from manyhands.engine.operators.bindings.kernels import multiply as multiply_natively
+from manyhands.engine.kernels.bindings.kernels import can_compute
+from manyhands.engine.kernels.bindings.kernels import multiply as multiply_natively
 from manyhands.engine.tape.follow.single_calls.native_call import CallRule, NativeCall
 
 #: A smaller linear layer gains less than the choice of an algorithm costs.

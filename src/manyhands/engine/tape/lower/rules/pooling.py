@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from manyhands._internal.torch_compat.operators import operator_name
-from manyhands.engine.operators.bindings import kernels
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.tape.ir.instructions import Kernel, UnsupportedOperator, View, get_channels_last_order
 from manyhands.engine.tape.ir.sizes import get_hint, is_at_most, is_symbolic
 from manyhands.engine.tape.lower.builder import Builder, require

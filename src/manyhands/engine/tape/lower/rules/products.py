@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import torch
 
-from manyhands.engine.operators.bindings import kernels
+from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.operators.half_precision import FORMATS
 from manyhands.engine.tape.ir.instructions import Instruction, Kernel, ProgramBuffer, View, get_buffers
 from manyhands.engine.tape.ir.sizes import decide_equal, get_hint, minimum

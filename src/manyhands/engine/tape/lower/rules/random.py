@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from manyhands._internal.draws import advance_generator
-from manyhands.engine.operators.bindings.kernels import load_kernel, point_to
+from manyhands.engine.kernels.bindings.kernels import load_kernel, point_to
 from manyhands.engine.operators.half_precision import FORMATS
 from manyhands.engine.tape.ir.instructions import View
 from manyhands.engine.tape.ir.sizes import minimum

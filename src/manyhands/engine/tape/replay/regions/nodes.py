@@ -20,10 +20,10 @@ from manyhands._internal.torch_compat.compiler import hide_from_compiler
 from manyhands._internal.torch_compat.contexts import is_backward_for_all_leaves, is_in_forward_ad, is_in_transform
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
 from manyhands._internal.torch_compat.tensors import allocate_strided, make_kind_check, tensor_version
-from manyhands.engine.operators.bindings import kernels
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.tensor_list import plan_has_duals
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import kernels
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.tensor_list import plan_has_duals
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.defer import recovery
 from manyhands.engine.tape.defer.inputs import is_plain_tensor
 from manyhands.engine.tape.ir.calls import SlotRole, iter_slots

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.backends.backend import Backend, ProgramMemory
 from manyhands.engine.tape.compile.arena import Arena
 from manyhands.engine.tape.compile.program import BackendProgram

@@ -11,8 +11,8 @@ from torch import Tensor
 from manyhands._internal import comparison
 from manyhands._internal.draws import repeat_draws
 from manyhands._internal.torch_compat.tensors import tensor_version
-from manyhands.engine.operators.bindings import walker as w
-from manyhands.engine.operators.bindings.walker import Table, WalkerRow
+from manyhands.engine.kernels.bindings import walker as w
+from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.defer import recovery
 from manyhands.engine.tape.defer.exports import ExportedResults
 from manyhands.engine.tape.ir.calls import CallEffect, SlotRole, TranscriptCall, iter_results, iter_slots

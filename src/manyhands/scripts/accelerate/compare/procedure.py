@@ -1,0 +1,86 @@
+"""``manyhands accelerate --compare``: runs a whole script with and without acceleration, and discards its files."""
+
+import json
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from manyhands._internal.host.exit_codes import describe_exit_code
+from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
+from manyhands.launch.script.record import StartRecord, format_cpus
+from manyhands.scripts.accelerate.compare.observer import RunMode
+from manyhands.scripts.accelerate.compare.verdict import AccelerationVerdict, ObservedRun, judge_runs
+from manyhands.scripts.dry_run.launch import ScriptDryRun, check_system, open_script_group, scratch_folder
+from manyhands.training.machine_facts import collect_machine_environment
+
+_RUN_NAMES = {
+    "plain": "in plain PyTorch",
+    "accelerated": "with acceleration",
+    "perturbed": "in plain PyTorch from perturbed weights",
+    "raised": "in plain PyTorch with perturbed evaluations",
+    "lowered": "in plain PyTorch with the opposite perturbations",
+}
+
+
+@dataclass(frozen=True)
+class AccelerationComparison:
+    """The two runs of a script, and the verdict on them."""
+
+    command: tuple[str, ...]
+    plain: ObservedRun
+    accelerated: ObservedRun
+    verdict: AccelerationVerdict
+
+
+def compare(
+    command: Sequence[str],
+    *,
+    is_module: bool = False,
+    timeout_s: float = 3600.0,
+    unprotected: bool = False,
+    progress: Callable[[str], None] = lambda _: None,
+) -> AccelerationComparison:
+    """Run a script two to six times from the same seeds, for at most ``timeout_s`` each."""
+    facts = collect_machine_environment()
+    check_system("accelerate --compare", facts, unprotected=unprotected)
+
+    def run(mode: RunMode) -> ObservedRun:
+        result = ObservedRun()
+
+        def on_report(_: int, report: dict[str, Any]) -> None:
+            if "snapshot" in report:
+                result.snapshots.append(report["snapshot"])
+            elif "sample" in report:
+                result.samples.append(report["sample"])
+            else:
+                vars(result).update(report)
+
+        subject = f"{command[0]} {_RUN_NAMES[mode]}"
+        progress(f"running {subject}")
+        with scratch_folder() as folder:
+            dry_run = ScriptDryRun(
+                command, facts, scratch=folder, folder=folder, unprotected=unprotected, is_module=is_module
+            )
+            settings = json.dumps({"output": str(folder / "output-0")})
+            record = StartRecord(role=f"{__package__}.start:prepare", settings=settings, cpus=format_cpus())
+            start = dry_run.make_start(record, is_accelerated=mode == "accelerated")
+            try:
+                with open_script_group(start, "single", 1, threads=0, timeout_s=timeout_s) as group:
+                    group.run_script(
+                        f"{__package__}.observer:observe_script", mode, report=on_report, deadline_s=timeout_s
+                    )
+            except DeadlineExceeded:
+                raise BadInput(
+                    f"{subject} was stopped after {timeout_s:g} s. Give it arguments for a shorter training, or raise "
+                    f"--timeout.{dry_run.format_output(0)}"
+                ) from None
+            except WorkerFailed as e:
+                if e.reason.endswith(describe_exit_code(0)):  # without having imported torch
+                    result.is_complete = True
+                elif not (dry_run.is_denied_write(e) and (result.steps or result.samples)):
+                    raise dry_run.explain(e, subject) from None
+        return result
+
+    plain = run("plain")
+    accelerated = run("accelerated")
+    return AccelerationComparison(tuple(command), plain, accelerated, judge_runs(plain, accelerated, run))
