@@ -47,11 +47,11 @@ CHECK_PYTHON := -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Python 
 create_venv = $(PYTHON) $(CHECK_PYTHON) || exit; test -x $(1)/bin/pip && $(1)/bin/python $(CHECK_PYTHON) 2>/dev/null || $(PYTHON) -m venv --clear $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-wide test-rest test-engine test-e2e test-all test-lowest test-newest test-spinning test-released: export PYTHONDONTWRITEBYTECODE :=
+test test-wide test-rest test-engine test-e2e test-all test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
 # Tests and benchmarks compare the builds for all instruction sets.
-test-wide test-rest test-e2e test-all test-lowest test-newest test-spinning test-released bench: export MANYHANDS_BUILD := all
+test-wide test-rest test-e2e test-all test-lowest test-newest test-spinning bench: export MANYHANDS_BUILD := all
 
-.PHONY: help demo study test test-wide test-rest collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-released test-environments test-windows test-arm wheel wheels lint format native docs bench cores gpu validate
+.PHONY: help demo study test test-wide test-rest collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-environments test-windows test-arm wheel wheels lint format native docs bench cores gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -111,10 +111,6 @@ test-newest: ## the tests that depend on torch's internals, with the newest depe
 	@$(NEWEST)/bin/python -m pip list --disable-pip-version-check | grep -E '^(torch|numpy) '
 	$(NEWEST)/bin/pytest -m "not slow" $(SIDE_BY_SIDE) $(NEWEST_TESTS) $(ARGS)
 	$(NEWEST)/bin/pytest -m slow $(SIDE_BY_SIDE) $(NEWEST_SLOW_TESTS)
-
-# It needs the history of git. ARGS choose among the releases of tests/released/releases.toml.
-test-released: .venv/.e2e native ## the examples, manual and public tests of earlier releases, on this code
-	$(BIN)/python -m tests.released $(ARGS) -- $(SIDE_BY_SIDE)
 
 # It needs micromamba. ARGS choose among the environments of tests/systems/environments.py.
 test-environments: wheel ## the README's commands from the wheel, with each Python, torch and installer

@@ -143,7 +143,6 @@ def test_ci_prints_the_output_and_time_of_each_stage(run_ci):
     [
         ("test", "wheel", "lint and test"),
         ("wheel", "", "wheel (background)"),
-        ("test-released", "test-environments", "earlier releases"),
         ("test-environments", "", "environment (background)"),
     ],
 )

@@ -64,26 +64,9 @@ jobs:
       - run: pip install -c constraints.txt -r tests/systems/requirements.txt dist/*-${{ matrix.tag }}.whl
       - run: python -m pytest --timeout=600 @tests/systems/wheel_tests.txt
 
-  compatibility:
-    name: the programs and tests of all earlier releases
-    if: github.ref_type == 'tag'
-    runs-on: ubuntu-24.04
-    timeout-minutes: 180
-    env:
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu # torch without CUDA's gigabytes
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version-file: .python-version
-      - run: make test-released
-
   release:
     if: github.ref_type == 'tag'
-    needs: [test, compatibility]
+    needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:

@@ -7,24 +7,25 @@
 
 The stable API is ``__all__`` of this package and of the modules that it lists, and `manyhands.integrations`.
 
-Importing this package starts nothing and does not import torch: names are imported on first use. It only installs the
-import hook that keeps old import paths working.
+Importing this package starts nothing and does not import torch: names are imported on first use.
 """
 
 from typing import TYPE_CHECKING
 
-from manyhands._internal import moved as _moved
 from manyhands._internal.lazy_exports import export_lazily as _export_lazily
 from manyhands.version import VERSION as _VERSION
 
 __version__: str = _VERSION
 
-_moved.FINDER.install()
-
 if TYPE_CHECKING:
+    from manyhands import cluster as cluster
     from manyhands import compressors as compressors
+    from manyhands import data as data
     from manyhands import errors as errors
     from manyhands import extend as extend
+    from manyhands import operators as operators
+    from manyhands import strategies as strategies
+    from manyhands import studies as studies
     from manyhands import testing as testing
     from manyhands.api.calibrate import calibrate as calibrate
     from manyhands.api.predict import predict as predict
@@ -38,28 +39,23 @@ if TYPE_CHECKING:
     from manyhands.api.trained.model import TrainedModel as TrainedModel
     from manyhands.api.trained.model import load as load
     from manyhands.communication.topology import Mesh as Mesh
-    from manyhands.engine import operators as operators
     from manyhands.engine.acceleration import Acceleration as Acceleration
     from manyhands.engine.acceleration import accelerate as accelerate
     from manyhands.errors import ManyhandsError as ManyhandsError
-    from manyhands.parallel import strategies as strategies
     from manyhands.parallel.interfaces import Measurement as Measurement
     from manyhands.parallel.replica.whole_batch import gather as gather
     from manyhands.parallel.strategies.replica_average import ReplicaAverage as ReplicaAverage
     from manyhands.parallel.strategies.slice_own_batch import SliceOwnBatch as SliceOwnBatch
     from manyhands.parallel.strategies.slice_update import SliceUpdate as SliceUpdate
     from manyhands.parallel.strategies.synchronous import Synchronous as Synchronous
-    from manyhands.planning import cluster as cluster
     from manyhands.planning.cluster import Cluster as Cluster
     from manyhands.planning.prediction.calibration.procedure import Calibration as Calibration
     from manyhands.planning.prediction.search.ranking import Ranking as Ranking
     from manyhands.planning.prediction.step_time.step import Prediction as Prediction
     from manyhands.planning.simulation.scaling import Scaling as Scaling
     from manyhands.planning.simulation.simulator import Simulation as Simulation
-    from manyhands.research import studies as studies
     from manyhands.scripts.user_loop.join import join as join
     from manyhands.scripts.user_loop.worker import LoopWorker as LoopWorker
-    from manyhands.tasks import data as data
     from manyhands.training.plan import Plan as Plan
     from manyhands.training.task import Task as Task
 else:
@@ -98,12 +94,12 @@ else:
             "manyhands.parallel.strategies.replica_average:ReplicaAverage",
             "manyhands.parallel.strategies.slice_update:SliceUpdate",
             "manyhands.parallel.strategies.slice_own_batch:SliceOwnBatch",
-            "manyhands.parallel.strategies",
+            "manyhands.strategies",
             "manyhands.compressors",
-            "manyhands.engine.operators",
-            "manyhands.tasks.data",
-            "manyhands.planning.cluster",
-            "manyhands.research.studies",
+            "manyhands.operators",
+            "manyhands.data",
+            "manyhands.cluster",
+            "manyhands.studies",
             "manyhands.errors",
             "manyhands.extend",
             "manyhands.testing",

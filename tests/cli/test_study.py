@@ -5,9 +5,8 @@ import re
 
 import pytest
 
-from manyhands import api
+from manyhands import api, studies
 from manyhands.errors import BadInput
-from manyhands.research import studies
 from manyhands.research.studies import presets
 from manyhands.research.studies.grid import Study
 from manyhands.research.studies.runner import machine_noise

@@ -17,8 +17,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands._internal.renamed import keep_old_names
-
 Array = NDArray[np.float64]
 
 #: Draws of a bootstrap; Efron & Tibshirani, An Introduction to the Bootstrap (1993), recommend 1,000 or more.
@@ -29,7 +27,6 @@ _MAX_DRAWN_ELEMENTS = 1_000_000
 INTERVAL_QUANTILES = (0.025, 0.975)
 
 
-@keep_old_names(range_text="format_range")
 @dataclass(frozen=True)
 class Estimate:
     """A value and its 95 % confidence interval; both bounds are None if the data give no interval."""

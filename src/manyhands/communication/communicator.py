@@ -21,7 +21,6 @@ from typing import ClassVar, Protocol
 import torch
 from torch import Tensor
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.counting import CommContext, CommCounters, compute_reference_bytes
 from manyhands.communication.reduction import check_veto, compute_slice_bounds
 from manyhands.communication.topology import Mesh
@@ -143,24 +142,6 @@ class Received:
     tensor: Tensor
 
 
-@keep_old_names(
-    access="record_access",
-    agree_on_lost="sync_failed_ranks",
-    apart="split_off_servers",
-    arranged="split_with_mesh",
-    arrived="has_message",
-    bulletin="open_progress_counters",
-    counting="count_as",
-    counts_moved="counts_moved_bytes",
-    gather_aside="gather_out_of_band",
-    gathers_aside="supports_out_of_band_gather",
-    goes_on_without="continues_without",
-    lost="get_failed_ranks",
-    over="get_axis_group",
-    serves_in_line="queues_server_accesses",
-    short_rows="open_small_gather",
-    without="exclude_ranks",
-)
 class Communicator(ABC):
     """One rank's handle on a group of ranks, like a process group in torch.distributed.
 

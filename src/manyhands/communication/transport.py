@@ -15,7 +15,6 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from manyhands._internal.host import system
-from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput, Problem
 
 if TYPE_CHECKING:
@@ -53,7 +52,6 @@ class WorkerSlot(NamedTuple):
     memory_fd: int = -1
 
 
-@keep_old_names(lose="report_lost_rank", step_of="get_step")
 class Rendezvous:
     """The launcher's side of the rendezvous, through which forked workers find each other.
 
@@ -82,20 +80,6 @@ class Rendezvous:
         """Free the rendezvous, once all workers have ended."""
 
 
-@keep_old_names(
-    alone="is_single_worker",
-    forked="uses_fork_server",
-    hears_anyone="supports_recv_from_any",
-    in_caller="runs_in_caller",
-    missing="get_unavailable_reason",
-    own_process="has_process_per_worker",
-    problem="find_problem",
-    races="has_concurrent_threads",
-    servers_in_memory="has_in_memory_servers",
-    serves="supports_server_ranks",
-    takes_objects="accepts_live_objects",
-    unstartable="get_unsupported_os_reason",
-)
 class Transport(ABC):
     """One way to move bytes between workers. Only the class is used; it has no state."""
 

@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from torch import Tensor, nn
 
-from manyhands._internal.renamed import keep_old_names
-
 if TYPE_CHECKING:
     from manyhands.engine.blocks import NativeBlocks
     from manyhands.engine.tape.follow.follower import Follower
@@ -63,7 +61,6 @@ class Program:
     blocks: NativeBlocks | None = None
 
 
-@keep_old_names(refusal="find_obstacle", refusal_on="find_obstacle_on_device")
 class Engine(ABC):
     """A way to compute one worker's gradients. `find_obstacle` can be called before any worker starts."""
 

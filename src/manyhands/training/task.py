@@ -19,7 +19,6 @@ from manyhands._internal.model_names import (
 )
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands._internal.registry import get_module_name
-from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.tasks.data import datasets
 from manyhands.tasks.data.user_files.spec import complete_file_spec, complete_test_spec, get_spec_kind, parse_file_spec
@@ -64,7 +63,6 @@ _DEFAULT_OPTIMIZER = _DefaultStr("sgd(lr=0.1)")
 _DEFAULT_BATCH_SIZE = _DefaultInt(100)
 
 
-@keep_old_names(problems="find_problems")
 @dataclass(frozen=True, eq=False)
 class Task:
     """What to train: model, data, loss, optimizer and run length. A task given as text can be printed, stored in a file

@@ -5,10 +5,9 @@ import types
 
 import pytest
 
-from manyhands import api
+from manyhands import api, studies
 from manyhands._internal.host import cpus
 from manyhands.errors import BadInput
-from manyhands.research import studies
 from manyhands.research.studies import presets
 from manyhands.research.studies import result as reporting
 from manyhands.research.studies.grid import Cell, FactorGrid, parse_study

@@ -5,7 +5,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manyhands.errors import BadInput, UnknownName
-from manyhands.research.studies import studies
 from manyhands.research.studies.grid import (
     FACTORS,
     MEASURES,
@@ -17,6 +16,7 @@ from manyhands.research.studies.grid import (
     parse_study,
 )
 from manyhands.research.studies.lookup import find_study
+from manyhands.research.studies.registry import studies
 from tests.research.studies.fakes import study
 
 FILE = """

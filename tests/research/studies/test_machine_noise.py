@@ -9,10 +9,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from manyhands import api
+from manyhands import api, studies
 from manyhands._internal import timing
 from manyhands._internal.host import cpus
-from manyhands.research import studies
 from manyhands.research.studies.runner import machine_noise
 from manyhands.research.studies.runner.machine_noise import (
     INITIAL_LOOPS,

@@ -4,9 +4,8 @@ import dataclasses
 
 import pytest
 
-from manyhands import api
+from manyhands import api, studies
 from manyhands.errors import BadInput
-from manyhands.research import studies
 from manyhands.research.studies.analysis.cell_summary import summarize
 from manyhands.research.studies.result import build_result
 from manyhands.research.studies.runner import machine_noise, resolved_cells

@@ -6,9 +6,10 @@ import pytest
 
 from manyhands._internal.host import cpus
 from manyhands.errors import BadInput
-from manyhands.research.studies import presets, studies
+from manyhands.research.studies import presets
 from manyhands.research.studies.grid import parse_study
 from manyhands.research.studies.lookup import find_study
+from manyhands.research.studies.registry import studies
 from manyhands.training.plan import PlanEnvironment, parse_strategy, resolve
 
 PRESETS = [

@@ -7,9 +7,8 @@ import re
 import pytest
 import torch
 
-from manyhands import Task
+from manyhands import Task, studies
 from manyhands.errors import BadInput
-from manyhands.research import studies
 from manyhands.research.literature.compression_study import report as compression
 from manyhands.research.studies.analysis import compare, general, primary_metric
 from manyhands.research.studies.analysis.curves import compute_default_target, is_no_worse

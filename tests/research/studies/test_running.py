@@ -8,9 +8,8 @@ import json
 import pytest
 from rich.console import Console
 
-from manyhands import api
+from manyhands import api, studies
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
-from manyhands.research import studies
 from manyhands.research.studies.grid import Cell, FactorGrid, Study
 from manyhands.research.studies.lookup import find_study
 from manyhands.research.studies.report.writing import rebuild_report

@@ -4,9 +4,8 @@ import dataclasses
 
 import pytest
 
-from manyhands import api
+from manyhands import api, studies
 from manyhands.errors import BadInput
-from manyhands.research import studies
 from manyhands.research.studies.grid import Cell, FactorGrid, parse_study
 from manyhands.research.studies.lookup import find_study
 from manyhands.research.studies.result import build_result

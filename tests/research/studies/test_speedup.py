@@ -7,9 +7,9 @@ import tomllib
 import pytest
 
 import manyhands as mh
+from manyhands import studies
 from manyhands._internal.host import cpus
 from manyhands.engine.kernels.bindings import library
-from manyhands.research import studies
 from manyhands.research.studies import presets
 from manyhands.research.studies import result as reporting
 from manyhands.tasks.data.built_in import mnist

@@ -25,9 +25,9 @@ from manyhands.research.literature.xin_ma.conclusions import (
 )
 from manyhands.research.literature.xin_ma.design import QUICK_SIZE, build_xin_ma_study
 from manyhands.research.literature.xin_ma.report import analyze, build_charts
-from manyhands.research.studies import studies
 from manyhands.research.studies.analysis.cell_summary import summarize
 from manyhands.research.studies.grid import parse_study
+from manyhands.research.studies.registry import studies
 from tests.research.studies.fakes import measurement, row
 
 

@@ -29,7 +29,6 @@ from torch import Tensor
 from manyhands._internal.factories import build_from_spec
 from manyhands._internal.grammar import format_description
 from manyhands._internal.registry import Reference, get_registry_name
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression import compressors
 from manyhands.communication.compression.common.state import CompressorState, VectorLayout
@@ -62,7 +61,6 @@ def compute_all_reduce_cost(route: Literal["sum", "dense"], size: int, *nbytes: 
     )
 
 
-@keep_old_names(approaches="is_contractive", longest="max_numel", votes="is_sign_vote")
 @dataclass(frozen=True)
 class Compressor(ABC):
     """Base class of gradient compressors: an immutable, comparable configuration whose `str` can be parsed back.

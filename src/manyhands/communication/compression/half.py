@@ -18,7 +18,6 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.one_shot import OneShot, check_length
 from manyhands.communication.compression.common.state import CompressorState, VectorLayout
@@ -26,7 +25,6 @@ from manyhands.communication.compression.compressor import Compressor, Paper, Su
 from manyhands.errors import DamagedPayload
 
 
-@keep_old_names(rounded="round_to_format")
 @dataclass(frozen=True)
 class Half(OneShot):
     """Base class of compressors that cast gradients to a 16-bit floating-point format and all-reduce them."""

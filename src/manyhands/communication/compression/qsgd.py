@@ -27,7 +27,6 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands._internal.number_checks import is_int_at_least
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.compression.common import bits
 from manyhands.communication.compression.common.one_shot import OneShot, check_finite, check_length
 from manyhands.communication.compression.common.sparse_entries import MAX_NUMEL, check_indices
@@ -40,7 +39,6 @@ FIXED, ELIAS = 0, 1
 FRACTION_BITS = 23
 
 
-@keep_old_names(quantized="quantize")
 @dataclass(frozen=True)
 class QSGD(OneShot):
     """Unbiased random rounding to ``levels`` steps per sign, for each ``bucket``; ``coding`` is fixed or elias."""

@@ -28,7 +28,6 @@ from torch.nn import functional as F
 
 from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
 from manyhands.engine.kernels.bindings.kernels import is_torch_tracing
@@ -100,7 +99,6 @@ def backward_by_matrices(
     return [deltas, *reversed(dw), *reversed(db)]
 
 
-@keep_old_names(layers="get_weights_and_biases")
 class Backpropagation(nn.Module):
     """A perceptron with its own backward pass, by matrix products or sample by sample; ``(n, *inputs) → (n, classes)``.
 

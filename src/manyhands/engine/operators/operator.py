@@ -13,7 +13,6 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.registry import Reference
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.contexts import saved_tensors_hooks
 from manyhands.engine.kernels.bindings.kernels import can_compute
 from manyhands.errors import BadInput, UnknownName
@@ -30,13 +29,6 @@ def can_replace_torch(*tensors: Tensor | None) -> bool:
     return can_compute(*tensors) and not (torch.is_grad_enabled() and saved_tensors_hooks())
 
 
-@keep_old_names(
-    algorithm_for="choose_algorithm",
-    by_rule="suggest_algorithm",
-    takes="supports",
-    use="set_algorithm",
-    workspaces="get_workspaces",
-)
 class Operator(nn.Module, ABC):
     """Base of the drop-in modules, e.g. ``class Conv2d(Operator, nn.Conv2d)``.
 

@@ -16,15 +16,12 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from manyhands._internal.renamed import keep_old_names
-
 Ranges = tuple[tuple[int, int], ...]
 
 #: Used in place of a dim: the ranges then count all elements in memory order.
 FLAT = -1
 
 
-@keep_old_names(of="from_ranges", own="owned_numel", places="compute_flat_indices", run="from_flat_range")
 @dataclass(frozen=True)
 class Block:
     """The part of a tensor that a worker holds: ranges ``[lo, hi)`` along some dims; other dims are whole.

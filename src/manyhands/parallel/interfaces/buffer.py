@@ -7,7 +7,6 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.kernels import foreach_copy_
 from manyhands._internal.torch_compat.modules import EXTRA_STATE_KEY, NormBase, own_buffers
 
@@ -78,7 +77,6 @@ def load_state(model: nn.Module, values: Mapping[str, Tensor]) -> None:
     model.load_state_dict(values)
 
 
-@keep_old_names(put_back="restore", take="capture")
 class BufferSnapshot:
     """A snapshot of the buffers' values that reuses its memory from step to step."""
 

@@ -6,10 +6,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from manyhands._internal.records import JsonRecord
-from manyhands._internal.renamed import keep_old_names
 
 
-@keep_old_names(of="from_values")
 @dataclass(frozen=True)
 class Spread:
     """The median, 10th and 90th percentile of a set of timings, in seconds."""

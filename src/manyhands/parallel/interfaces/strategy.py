@@ -14,7 +14,6 @@ from torch import Tensor
 
 from manyhands._internal.grammar import format_description
 from manyhands._internal.registry import Reference, get_registry_name
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.parallel.interfaces.replica import Batch, Replica
 from manyhands.parallel.interfaces.traits import (
@@ -30,7 +29,6 @@ from manyhands.parallel.interfaces.traits import (
 Parameters = tuple[Tensor, ...]
 
 
-@keep_old_names(traffic_of="traffic_for_shapes")
 @dataclass(frozen=True)
 class Strategy(Capabilities, Guarantees, ServerRequirements, MessageHints, PlanHooks, ABC):
     """When and how replicas are synchronized. A subclass is a frozen dataclass whose fields are its options.

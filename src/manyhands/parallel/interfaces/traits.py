@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, ClassVar, Literal, Self
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem
 
@@ -39,12 +38,6 @@ class Exchange:
     delay: int = 0
 
 
-@keep_old_names(
-    alike="symmetric_traffic",
-    by_itself="profilable_alone",
-    scheduled="follows_schedule",
-    updates_within="updates_during_passes",
-)
 class CommunicationPattern:
     """With whom and how often a strategy's workers communicate. A strategy declares `exchange` (by default all workers,
     in every step), and the other members are derived from it.
@@ -99,16 +92,6 @@ class CommunicationPattern:
         return self.exchange.partners in among
 
 
-@keep_old_names(
-    bears_cuts="supports_model_parallel",
-    bears_stages="supports_pipeline",
-    joinable="supports_adding_workers",
-    needs_cpu="gpu_unsupported_reason",
-    needs_the_loop="user_loop_unsupported_reason",
-    sparse="supports_sparse_gradients",
-    survives="survives_worker_loss",
-    whole_batch="uses_whole_batch",
-)
 class Capabilities(CommunicationPattern):
     """The features that a strategy supports. By default it runs on any device and in a user's own training loop, with a
     dense model that is not partitioned.
@@ -172,12 +155,6 @@ class Capabilities(CommunicationPattern):
 # What a strategy guarantees about its updates. Plans rely on these, and `testing.check_strategy` checks some.
 
 
-@keep_old_names(
-    joins_gradients="aggregates_gradients",
-    plain_alone="single_worker_matches_optimizer",
-    sends_at_most="traffic_is_upper_bound",
-    weighs_shares="supports_uneven_shares",
-)
 class Guarantees(CommunicationPattern):
     """The properties that a strategy guarantees. By default one worker equals plain PyTorch, runs are reproducible, and
     the declared traffic is exact.
@@ -235,12 +212,6 @@ class Guarantees(CommunicationPattern):
 # -- hints -------------------------------------------------------------------------------------------------------------
 
 
-@keep_old_names(
-    compressed_by="compressor_spec",
-    moves="payload_description",
-    steadier="divergence_hint",
-    uncompressed="no_compression_reason",
-)
 class MessageHints(CommunicationPattern):
     """Phrases that describe a strategy in error messages and reports; the defaults suit one that sends gradients."""
 
@@ -267,12 +238,6 @@ class MessageHints(CommunicationPattern):
 # -- servers -----------------------------------------------------------------------------------------------------------
 
 
-@keep_old_names(
-    server_ranks="count_server_ranks",
-    servers_add="servers_only_add",
-    servers_optimizer="server_optimizer_spec",
-    servers_update="servers_apply_optimizer",
-)
 class ServerRequirements(CommunicationPattern):
     """What a strategy needs from parameter servers; by default it needs no server ranks."""
 
@@ -322,7 +287,6 @@ class PlanContext:
         return self.shares_memory or self.one_sided
 
 
-@keep_old_names(after_warm_up="split_warmup", with_state_shared="with_sharded_state")
 class PlanHooks:
     """A strategy's hooks to validate and complete a plan. By default it accepts every plan, has no options to resolve
     and does not claim to equal single-worker training.
@@ -352,13 +316,6 @@ class PlanHooks:
 # -- recovery ----------------------------------------------------------------------------------------------------------
 
 
-@keep_old_names(
-    leave_out_the_lost="drop_failed_ranks",
-    meet="synchronize",
-    rebase="reset_derived_state",
-    stands_still="halted_on_nonfinite",
-    take_over="restore_after_join",
-)
 class RecoveryHooks:
     """A worker's hooks for errors and for lost or added workers. The defaults suit workers that communicate in every
     step and derive no state from the parameters.

@@ -24,7 +24,6 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import copy_model, probe
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
@@ -108,19 +107,6 @@ class RankOutline(NamedTuple):
     keeps_parameters: bool = False  # parameters are whole; only gradients and optimizer state are sharded
 
 
-@keep_old_names(
-    divides="is_partitioned",
-    in_step="runs_in_lockstep",
-    needs_the_loop="user_loop_unsupported_reason",
-    outline="outline_ranks",
-    problems="find_problems",
-    rows="max_local_batch_size",
-    sent_by_stage="estimate_stage_traffic_B",
-    share="replica_batch_size",
-    stages="build_stages",
-    stashed="count_stashed_versions",
-    units_B="estimate_gathered_B",
-)
 @dataclass(frozen=True)
 class Cut(ABC):
     """Base class for ways to partition a model among workers; see the module docstring."""

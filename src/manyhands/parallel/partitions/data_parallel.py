@@ -7,7 +7,6 @@ from typing import ClassVar
 
 from torch import nn
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.parallel.interfaces import Block
 from manyhands.parallel.partitions.common.single_rank import MockCommunicator
@@ -15,7 +14,6 @@ from manyhands.parallel.partitions.cut import Cut, LocalPartition, Workload
 from manyhands.parallel.replica.data_replica import DataReplica
 
 
-@keep_old_names(cut_layers="partition_layers")
 @dataclass(frozen=True)
 class DataParallelCut(Cut):
     """Replicates the whole model on every worker."""

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.modules import own_buffers
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.state import VectorLayout
@@ -69,7 +68,6 @@ MAX_FLAT_NORM_ELEMENTS = 2**20
 _NOTHING = contextlib.nullcontext()
 
 
-@keep_old_names(parameters_stay="has_fixed_storage", announcing="begin_buckets")
 class DataReplica(FlatModel):
     """The standard implementation of `interfaces.Replica`, which documents its methods.
 

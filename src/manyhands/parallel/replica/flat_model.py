@@ -18,7 +18,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.kernels import foreach_copy_
 from manyhands._internal.torch_compat.modules import own_buffers
 from manyhands.communication import get_transport
@@ -52,7 +51,6 @@ log = logging.getLogger(__name__)
 View = tuple[Tensor, Tensor]
 
 
-@keep_old_names(obey="attach_guard", adopt="set_buffers", using="use_parameters")
 class FlatModel:
     """A worker's model and optimizer, with parameters and gradients in flat buffers that the communicator allocates.
 

@@ -1,12 +1,8 @@
 """The strategies: when and how the workers' replicas of a model are synchronized.
 
-Each class is an attribute of this package, such as ``mh.strategies.Local``, and is imported on first use. A new
-strategy is one file and one line in `strategies`; an import in ``__init__.pyi`` shows it to type checkers.
+A new strategy is one file and one line in `strategies`; an import in `manyhands.strategies` shows it to type checkers.
 """
 
-import pkgutil
-
-from manyhands._internal.lazy_exports import export_lazily
 from manyhands._internal.registry import Registry
 
 strategies = Registry(
@@ -30,9 +26,4 @@ strategies = Registry(
         "push_sum": "manyhands.parallel.strategies.push_sum:PushSum",
         "asynchronous_gossip": "manyhands.parallel.strategies.asynchronous_gossip:AsynchronousGossip",
     },
-)
-
-# Strategies that partition the model have a registry of their own, in a package that this one does not depend on.
-export_lazily(
-    __name__, [*strategies.values(), *pkgutil.resolve_name("manyhands.parallel.partitions:cut_strategies").values()]
 )

@@ -32,7 +32,6 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem
 from manyhands.parallel.interfaces import Batch, Exchange, Partners, PlanContext, Reference, Replica, Worker
@@ -50,7 +49,6 @@ from manyhands.parallel.strategies.synchronous import Synchronous
 log = logging.getLogger(__name__)
 
 
-@keep_old_names(waited_for="count_awaited_workers")
 @dataclass(frozen=True)
 class BackupWorkers(ServerStrategy):
     """Synchronous rounds without the ``backups`` slowest workers; ``aggregate`` is the rule that combines gradients."""

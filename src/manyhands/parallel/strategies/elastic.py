@@ -42,7 +42,6 @@ from typing import Any, ClassVar, Literal
 from torch import Tensor
 
 from manyhands._internal.number_checks import is_positive
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator, Work
 from manyhands.communication.compression.common.state import Shape
 from manyhands.errors import Problem
@@ -75,7 +74,6 @@ def compute_max_stable_alpha(lr: float, workers: int, *, together: bool) -> floa
     return (4 - 2 * lr) / (workers * (2 - lr) + 2)
 
 
-@keep_old_names(pulls_to_new_centre="moves_center_first")
 @dataclass(frozen=True)
 class Elastic(CompressibleStrategy):
     """Every ``every`` steps springs pull workers towards a common center, and the center towards them; options:

@@ -48,7 +48,6 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.number_checks import is_int_at_least
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.state import Shape
 from manyhands.errors import Problem
@@ -74,7 +73,6 @@ from manyhands.parallel.strategies.synchronous import ReplicatedWorker
 MAX_FRAGMENTS = 8
 
 
-@keep_old_names(meets="is_sync_step")
 @dataclass(frozen=True)
 class Local(CompressibleStrategy):
     """Workers train alone for ``every`` steps, then average their parameters; options: ``state`` (what happens to

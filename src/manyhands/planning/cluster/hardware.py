@@ -19,7 +19,6 @@ from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, get_origin, get_type_hints
 
 from manyhands._internal.quantity import PlausibleRange, Quantity
-from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput
 from manyhands.planning.cluster.measured import Measurements
 
@@ -30,7 +29,6 @@ _Efficiency = Annotated[Quantity | None, PlausibleRange("an efficiency", "share"
 _Jitter = Annotated[Quantity | None, PlausibleRange("a jitter", "share", 0.0, 10.0, "0.02 ratio")]
 
 
-@keep_old_names(peak_of="get_peak_flops")
 @dataclass(frozen=True, kw_only=True)
 class Device:
     """What one worker computes on: a GPU, or a core of a processor."""
@@ -74,7 +72,6 @@ class Node:
     ] = None
 
 
-@keep_old_names(seconds="transfer_time_s")
 @dataclass(frozen=True, kw_only=True)
 class Link:
     """The latency and bandwidth of one level of a cluster's interconnect, such as NVLink or Ethernet."""
@@ -120,7 +117,6 @@ class ClusterHost:
         return 1.0 if self.speed is None else self.speed.si
 
 
-@keep_old_names(level="get_link_level", link="get_link", nodes_for="count_nodes", sites_for="count_sites")
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
     """A complete description of the hardware: ``clusters.load("dgx_a100")()`` or ``cluster.load("mine.toml")``."""

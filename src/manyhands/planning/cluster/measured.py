@@ -13,8 +13,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from manyhands._internal.renamed import keep_old_names
-
 #: The names of `communication.transports.common.events.CommOperation`, and three more. Only shared memory has the first
 #: two: an all-gather of one copy, and the extra cost of reading there what another core has written. The third is the
 #: delay from the release of a lock until a waiting rank continues.
@@ -25,7 +23,6 @@ OPERATIONS = (
 )
 
 
-@keep_old_names(at="interpolate_time_s", spread_at="get_spread")
 @dataclass(frozen=True, kw_only=True)
 class OperationCurve:
     """The measured median time of one communication operation by tensor size per rank, for one transport and group
@@ -95,7 +92,6 @@ class OperatorTime:
     spread: float
 
 
-@keep_old_names(curve="find_curve")
 @dataclass(frozen=True, kw_only=True)
 class Measurements:
     """The communication and operator timings of one machine from `manyhands calibrate`, and their conditions."""

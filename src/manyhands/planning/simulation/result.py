@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.compression.common.meter import CompressionMeter
 from manyhands.communication.transports.common.events import CollectiveEvent, ElapsedTimeEvent, WaitEvent
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
@@ -71,7 +70,6 @@ class SimulationOutcome:
     approximations: list[str] = field(default_factory=list)
 
 
-@keep_old_names(folded="make_folded_observer")
 class VirtualTrace:
     """A timeline of when each simulated rank computed, communicated or waited, limited to `MAX_SPANS` spans."""
 

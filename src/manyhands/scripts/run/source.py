@@ -24,7 +24,7 @@ from manyhands.errors import BadInput
 _DIVIDES_CPUS = re.compile(r"sched_setaffinity|cpu_affinity|taskset|numactl")
 _STARTS_GROUP = {"init_process_group", "init_device_mesh"}
 _DISTRIBUTING_LIBRARIES = {"accelerate", "lightning", "pytorch_lightning", "transformers"}
-_JOINS = re.compile(r"manyhands\.(join|train|integrations|(?:scripts\.)?\w+_loop)\b")
+_JOINS = re.compile(r"manyhands\.(join|train|integrations|scripts\.user_loop)\b")
 _PACKAGE = "manyhands"
 
 

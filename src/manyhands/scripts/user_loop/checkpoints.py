@@ -24,7 +24,6 @@ from typing import Any
 from torch import nn
 
 from manyhands._internal.host import system
-from manyhands._internal.moved import update_paths
 from manyhands._internal.torch_compat.optimizers import mark_stepped
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, OutOfStep
@@ -40,6 +39,7 @@ from manyhands.training.checkpoints.checkpoint import MODEL_FILE
 from manyhands.training.checkpoints.compatibility import check_same_model, format_optimizer_name
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct, observe_folders, reject_together
 from manyhands.training.checkpoints.lineage import begin_lineage, branch_lineage, continue_lineage, list_entries
+from manyhands.training.checkpoints.migrations import update_paths
 from manyhands.training.checkpoints.newest import fetch_newest, locate_checkpoints, survey_folders
 from manyhands.training.checkpoints.schema import (
     Lineage,

@@ -12,7 +12,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands._internal.wrapping import wrap_for
@@ -57,7 +56,6 @@ _PARTIAL_SUMS = (
 )
 
 
-@keep_old_names(agree="synchronize", first="main_first", main="is_main", note="log", start_over="reset")
 class LoopWorker:
     """The handle that `mh.join` returns, through which a script's own training loop works with the other workers. It
     closes when the script ends, or at the end of a ``with`` block. ``rank``, ``size``, ``is_main`` and ``device``

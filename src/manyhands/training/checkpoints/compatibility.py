@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from manyhands._internal.moved import update_paths
 from manyhands._internal.registry import get_module_name
 from manyhands.errors import BadInput
+from manyhands.training.checkpoints.migrations import update_paths
 from manyhands.training.sampling.sampler import Cursor
 from manyhands.training.task import Task, format_spec
 

@@ -11,6 +11,7 @@ To change a default, or to add an option whose default changes what is learned, 
 """
 
 import dataclasses
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,16 @@ OLDER_DEFAULTS: dict[int, dict[OptionKey, Any]] = {
         OptionKey("optimizer", "muon", "ns_dtype"): "bfloat16",
     },
 }
+
+#: Earlier and current paths of modules whose classes a checkpoint names.
+_MOVED_MODULES = {"models.optimizers": "tasks.optim.optimizers", "optim": "tasks.optim"}
+
+
+def update_paths(text: str) -> str:
+    """Return a stored text, such as the name of an optimizer's class, with today's paths of our modules."""
+    for earlier, current in _MOVED_MODULES.items():
+        text = re.sub(rf"(?<![\w.])manyhands\.{re.escape(earlier)}\b", f"manyhands.{current}", text)
+    return text
 
 
 class RestoredPlan(Plan):

@@ -11,13 +11,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.compression.common import meter
 
 Shape = tuple[int, ...]
 
 
-@keep_old_names(measures_error="begin_exchange")
 @dataclass
 class CompressorState:
     """A worker's compression state for one vector, kept between steps; an exact resume needs all of it."""

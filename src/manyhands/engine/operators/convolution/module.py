@@ -9,7 +9,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from manyhands._internal.registry import Reference
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.modules import conv_forward, conv_pad_widths
 from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.operators import convolution
@@ -42,7 +41,6 @@ class ConvCall(NamedTuple):
         return output if input.dim() == 4 else output.squeeze(0)
 
 
-@keep_old_names(problem="get_problem")
 class Conv2d(Operator, nn.Conv2d):
     """Convolution of images: direct, as a product of matrices, by FFT or by Winograd's algorithm.
 

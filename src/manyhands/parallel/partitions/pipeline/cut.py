@@ -16,7 +16,6 @@ from torch import Tensor, nn
 
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.registry import Reference
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.tensor_trees import list_output_tensors
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
@@ -48,7 +47,6 @@ from manyhands.parallel.replica.passes import get_model_arguments
 _REPLAY_SAMPLES = 2  # of a traced batch: the fewest that BatchNorm accepts
 
 
-@keep_old_names(makes_replica="replica_factory", pipelining="pipeline_options")
 @dataclass(frozen=True)
 class PipelineCut(TensorParallelCut):
     """Splits a model into pipeline stages that follow a schedule; their layers may also be tensor-parallel."""

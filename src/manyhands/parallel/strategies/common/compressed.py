@@ -27,7 +27,6 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.communication import get_transport
 from manyhands.communication.background import BackgroundRunner
 from manyhands.communication.communicator import Communicator
@@ -51,7 +50,6 @@ from manyhands.parallel.strategies.common.step_sync import (
 )
 
 
-@keep_old_names(mean_B="compute_mean_traffic", problems_of_compressor="find_compressor_problems")
 class CompressibleStrategy(Strategy):
     """A strategy whose option ``compress`` selects a compressor for the vectors that its workers send."""
 

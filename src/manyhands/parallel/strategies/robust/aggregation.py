@@ -17,14 +17,12 @@ from torch import Tensor
 from manyhands._internal.factories import build_from_spec
 from manyhands._internal.grammar import format_description
 from manyhands._internal.registry import Reference, get_registry_name
-from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import Problem
 from manyhands.parallel.interfaces import is_finite
 from manyhands.parallel.strategies.common.option_checks import check_integer_option
 from manyhands.parallel.strategies.robust import aggregations
 
 
-@keep_old_names(bears="count_tolerated", fewest="min_vectors", needs="requirement")
 @dataclass(frozen=True)
 class Aggregation(ABC):
     """A rule that combines the workers' vectors into one. It is stateless, comparable, and its `str` can be parsed

@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.timing import repeat_for, time_call
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.parallel.interfaces import Batch
@@ -27,7 +26,6 @@ MEASURE_S = 0.25
 WARMUP_STEPS = 5
 
 
-@keep_old_names(times="scale_by")
 @dataclass(frozen=True)
 class ComputeCost:
     """The time that one worker needs for a training step's forward and backward passes, update and other work.

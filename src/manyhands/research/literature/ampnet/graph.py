@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands.errors import BadInput, UnknownName
 from manyhands.parallel.interfaces import slice_samples
@@ -47,7 +46,6 @@ class Edge(NamedTuple):
         return f"{self.start} -> {self.end}"
 
 
-@keep_old_names(learners="trainable_nodes", passing="iter_messages")
 class Graph(nn.Module):
     """An AMPNet model: named nodes joined by edges such as ``"a -> b"``. Raises `BadInput` listing all errors.
 

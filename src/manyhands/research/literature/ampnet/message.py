@@ -10,14 +10,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput
 
 #: Forward: tensors. Backward: their gradients, None where there is none.
 Payload = tuple[Tensor | None, ...]
 
 
-@keep_old_names(of="from_counters", put="with_counters", without="without_counters")
 @dataclass(frozen=True, slots=True)
 class State:
     """The routing tag of an AMPNet message: the key of its training instance, and counters sorted by name."""

@@ -20,7 +20,6 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput
 from manyhands.parallel.replica.backward import backward_from
 from manyhands.research.literature.ampnet.message import (
@@ -53,7 +52,6 @@ StateExpander = Callable[[State, Payload], Sequence[State]]
 # torch, so a graph may also be run with autograd through all nodes (`Graph.forward`).
 
 
-@keep_old_names(empty="is_empty", keep="save", left="describe_pending", take="pop")
 @dataclass
 class NodeStore:
     """An AMPNet node's working data: values saved for backward, and messages that wait to be joined with others."""
@@ -102,7 +100,6 @@ class NodeStore:
         return f"waits for the gradient of {next(iter(self.held))}"
 
 
-@keep_old_names(ways_in="num_inputs", ways_out="num_outputs", widths="infer_widths")
 class GraphNode(ABC):
     """Base class of the nodes of an AMPNet graph. Ports are numbered from 0."""
 
@@ -140,7 +137,6 @@ class GraphNode(ABC):
         return type(self).__name__
 
 
-@keep_old_names(begin="make_message")
 @dataclass(frozen=True, eq=False)
 class Source(GraphNode):
     """The graph node where training instances enter; its ``pick`` callback turns an instance's inputs into the tensors
@@ -189,7 +185,6 @@ class Loss(GraphNode):
 # -- transform ---------------------------------------------------------------------------------------------------------
 
 
-@keep_old_names(learns="is_trainable")
 @dataclass(frozen=True, eq=False)
 class Transform(GraphNode):
     """A node that calls a module on a message's tensors; the module must return a tensor or a tuple of tensors.

@@ -19,7 +19,6 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple, cast
 
 from manyhands._internal.number_checks import check_integer
-from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput
 
 ActionKind = Literal["F", "B", "I", "W"]
@@ -68,7 +67,6 @@ class _ScheduleFault(NamedTuple):
     reason: str
 
 
-@keep_old_names(of="select_micro_batches", stages_of="get_rank_stages", without="drop_micro_batches")
 @dataclass(frozen=True)
 class PipelineSchedule:
     """The forward and backward actions of each pipeline rank, in order; ``rows[r]`` holds those of rank r. Prints as a

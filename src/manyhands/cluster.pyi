@@ -1,2 +1,0 @@
-# For type checkers. When a program runs, `_internal/moved.txt` leads to the same module.
-from manyhands.planning.cluster import *  # noqa: F403
