@@ -91,6 +91,16 @@ def identify(x):
     return x.untyped_storage()._cdata
 
 
+class Address:
+    """Memory from outside a capture. It counts as no user of its storage, since a graph holds no tensor."""
+
+    def __init__(self, x):
+        self.dtype, self.place = x.dtype, (x.untyped_storage(), x.storage_offset(), x.shape, x.stride())
+
+    def view(self):
+        return torch.empty(0, dtype=self.dtype).set_(*self.place)
+
+
 class Capture(TorchDispatchMode):
     def __init__(self):
         super().__init__()
@@ -118,7 +128,8 @@ class Capture(TorchDispatchMode):
             result = func(*zeros[0], **zeros[1])
         results = [x.detach() for x in list_tensors(result)]
         self.made |= {identify(x): x for x in results if identify(x) not in self.before}
-        self.operators.append((func, *frozen, results))
+        kept = tree_map_only(Tensor, lambda x: x if identify(x) in self.made else Address(x), (*frozen, results))
+        self.operators.append((func, kept))
         return result
 
 
@@ -187,7 +198,8 @@ class FakeGpu(Gpu):
                 for x in other.made.values() if token is not pool.captures[capture] else ():
                     x.untyped_storage().fill_(255)
             with torch.enable_grad():
-                for func, args, kwargs, results in capture.operators:
+                for func, frozen in capture.operators:
+                    args, kwargs, results = tree_map_only(Address, Address.view, frozen)
                     for kept, new in zip(results, list_tensors(func(*args, **kwargs)), strict=True):
                         if identify(kept) != identify(new):
                             kept.copy_(new)

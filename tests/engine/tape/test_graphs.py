@@ -16,6 +16,7 @@ from torch.utils._pytree import tree_leaves
 
 import manyhands as mh
 from manyhands._internal.graph_switch import turn_graphs_on
+from manyhands.engine.patches.graph_clipping import ClippingGraphs
 from manyhands.engine.tape import backends
 from manyhands.engine.tape.backends import graphs, pool
 from manyhands.engine.tape.backends.graph_program import GraphProgram
@@ -99,7 +100,7 @@ def test_a_training_has_torchs_results(gpu, name, record_all):
 @pytest.mark.parametrize("name", sorted(TRAININGS.keys() - {"embed", "second_derivative"}))
 def test_without_the_fused_update_all_bits_are_torchs(gpu, name, monkeypatch):
     """The two others add with atomics, and take a changing number from the device."""
-    monkeypatch.setenv("MANYHANDS_DISABLE", "updates,clipping")
+    monkeypatch.setenv("MANYHANDS_DISABLE", "updates")
     with without_periodic_checks():
         assert compare(TRAININGS[name], gpu, 2 * STEPS, exact_steps=2 * STEPS).native_steps > STEPS
 
@@ -170,6 +171,49 @@ def test_a_steady_step_never_waits(gpu, name):
                 stack.callback(torch.cuda.set_sync_debug_mode, "default")
             list(itertools.islice(steps, 20))
         assert acceleration.report().native_steps == before + 20
+
+
+# -- clipping ----------------------------------------------------------------------------------------------------------
+
+
+def clip(device, limit=lambda step: 0.1, keep=None):
+    """Two models take turns. Their gradients have the same layout, and are sometimes too small to be clipped."""
+    models = [perceptron(device) for _ in range(2)]
+    for step in itertools.count():
+        (model := models[step % 2]).zero_grad()
+        (model(draw_batch(device)[0]).square().mean() * (1e-3 if step % 5 == 0 else 1)).backward()
+        norm = nn.utils.clip_grad_norm_(model.parameters(), limit(step))
+        gradients = [p.grad if step == keep else p.grad.clone() for p in model.parameters()]
+        yield norm, gradients
+
+
+@pytest.fixture
+def clipped():
+    """For each call of the second half, whether a graph has computed it."""
+    outcomes, scale = [], ClippingGraphs.scale
+    with mock.patch.object(ClippingGraphs, "scale", lambda *args: outcomes.append(scale(*args)) or outcomes[-1]):
+        yield outcomes
+
+
+def test_clipping_is_replayed_with_torchs_bits(gpu, clipped):
+    compare(clip, gpu, 30, exact_steps=30)
+    assert all(clipped[15:])
+
+
+def test_clipping_leaves_alone_the_gradients_that_a_script_keeps(gpu, clipped):
+    compare(lambda device: clip(device, keep=20), gpu, 30, exact_steps=30)
+    assert all(clipped[15:21])
+
+
+def test_a_limit_that_changes_is_never_frozen(gpu, clipped):
+    compare(lambda device: clip(device, lambda step: 0.1 + max(step - 20, 0) / 500), gpu, 40, exact_steps=40)
+    assert (sum(clipped[15:21]), sum(clipped[21:])) == (6, 0)
+
+
+def test_clipping_that_cannot_be_captured_is_torchs(gpu, clipped):
+    with mock.patch.object(gpu, "capture", side_effect=RuntimeError("not permitted")):
+        compare(clip, gpu, exact_steps=STEPS)
+    assert clipped == [False] * STEPS
 
 
 # -- writes that no version counts -------------------------------------------------------------------------------------

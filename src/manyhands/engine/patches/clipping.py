@@ -1,6 +1,7 @@
 """Computes the two halves of `torch.nn.utils.clip_grad_norm_`, the 2-norm and the scaling, in one native call each.
 
-The norm differs from torch's by rounding. For a given norm the scaled gradients are torch's, bit for bit.
+The norm differs from torch's by rounding. For a given norm the scaled gradients are torch's, bit for bit. On a GPU
+the calls go to `graph_clipping`.
 """
 
 import collections
@@ -28,11 +29,14 @@ from manyhands.engine.kernels.bindings.kernels import load_kernel
 from manyhands.engine.kernels.bindings.tensor_list import (
     TensorList,
     is_dense,
+    is_dense_anywhere,
     is_intercepted,
     plan_intercepted,
     plan_threads,
 )
 from manyhands.engine.patches.checks import CHECK_FACTOR, ElementSample
+from manyhands.engine.patches.graph_clipping import ClippingGraphs
+from manyhands.engine.tape.backends import find_gpu
 
 #: The number of different lists of gradients whose layout a thread remembers: one for each optimizer of a loop.
 MAX_LAYOUTS = 4
@@ -82,6 +86,7 @@ class _ClippingPatch:
         self._lock = threading.RLock()  # the garbage collector may end a context at any time
         self._entries: list[int] = []  # the thread of each
         self._layouts: dict[int, list[_ClippingTables]] = {}  # by thread
+        self._graphs: dict[int, list[ClippingGraphs]] = {}  # likewise
         self._originals: dict[str, Callable[..., Any]] = {}
         #: The native calls of each half since the last context began, and after how many the next one is checked.
         self._calls: collections.Counter[str] = collections.Counter()
@@ -94,12 +99,15 @@ class _ClippingPatch:
             self._calls.clear()
             self._unchecked_calls.clear()
             self._layouts.setdefault(thread, [])
+            self._graphs.setdefault(thread, [])
 
     def leave(self, thread: int) -> None:
         with self._lock:
             self._entries.remove(thread)
             if thread not in self._entries:
                 del self._layouts[thread]
+                for graphs in self._graphs.pop(thread):
+                    graphs.close()
 
     def wrap_norm(self, original: Callable[..., Any]) -> Callable[..., Any]:
         return self._replace(TOTAL_NORM, original, self._total_norm)
@@ -131,6 +139,13 @@ class _ClippingPatch:
         if self._is_distrusted:
             ElementSample([norm]).correct([(norm, expected)], "norm of gradients")
 
+    def _clip_natively(self, gradients: list[Tensor], max_norm: float, norm: Tensor) -> bool:
+        if self._calls[CLIP_WITH_NORM] >= self._unchecked_calls[CLIP_WITH_NORM]:
+            return self._clip_and_check(gradients, max_norm, norm)
+        is_clipped = bool(self._walk("clip", gradients, max_norm, norm))
+        self._calls[CLIP_WITH_NORM] += is_clipped
+        return is_clipped
+
     def _clip_and_check(self, gradients: list[Tensor], max_norm: float, norm: Tensor) -> bool:
         if threading.get_ident() not in self._layouts or is_intercepted() or not all(map(is_dense, gradients)):
             return False
@@ -158,12 +173,28 @@ class _ClippingPatch:
                 return result
         if (
             is_intercepted()
+            or find_gpu(gradients[0].device)
             or not all(map(is_dense, gradients))
             or not (layout := TensorList(gradients)).bind(gradients)
         ):
             return None
         layouts[:] = [_ClippingTables(layout), *layouts[: MAX_LAYOUTS - 1]]
         return getattr(layouts[0], name)(gradients, *args)
+
+    def _find_graphs(self, gradients: list[Tensor]) -> ClippingGraphs | None:
+        """Return the graphs to which these gradients are now bound, if they lie on a GPU that launches graphs."""
+        known = self._graphs.get(threading.get_ident())
+        if known is None or not gradients or is_intercepted() or (gpu := find_gpu(gradients[0].device)) is None:
+            return None
+        for graphs in known:
+            if graphs.bind(gradients):
+                return graphs
+        if len(known) == MAX_LAYOUTS or not all(is_dense_anywhere(x) and x.device == gpu.device for x in gradients):
+            return None
+        if not (layout := TensorList(gradients)).bind(gradients):
+            return None
+        known.append(ClippingGraphs(gpu, layout))
+        return known[-1]
 
     def _supports_call(self, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
         is_usable = not (torch.compiler.is_compiling() or self._is_distrusted)
@@ -188,6 +219,10 @@ class _ClippingPatch:
                 if self._calls[TOTAL_NORM] > self._unchecked_calls[TOTAL_NORM]:
                     self._check_norm(result, tensors)
                 return result
+            if not error_if_nonfinite and foreach is None and (graphs := self._find_graphs(tensors)):
+                on_device = graphs.measure(functools.partial(self._originals[TOTAL_NORM], tensors))
+                if on_device is not None:
+                    return on_device
         return self._originals[TOTAL_NORM](tensors, norm_type, error_if_nonfinite, foreach, *args, **kwargs)
 
     def _clip(
@@ -202,17 +237,17 @@ class _ClippingPatch:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if self._supports_call(CLIP_WITH_NORM, args, kwargs) and _is_plain_number(total_norm):
             gradients = [grad for p in parameters if (grad := p.grad) is not None]
-            if self._calls[CLIP_WITH_NORM] >= self._unchecked_calls[CLIP_WITH_NORM]:
-                if self._clip_and_check(gradients, float(max_norm), total_norm):
-                    return
-            elif self._walk("clip", gradients, float(max_norm), total_norm):
-                self._calls[CLIP_WITH_NORM] += 1
+            if total_norm.is_cpu and self._clip_natively(gradients, float(max_norm), total_norm):
                 return
+            if foreach is None and (graphs := self._find_graphs(gradients)):
+                clip = functools.partial(self._originals[CLIP_WITH_NORM], parameters, max_norm)
+                if graphs.scale(clip, gradients, float(max_norm), total_norm):
+                    return
         self._originals[CLIP_WITH_NORM](parameters, max_norm, total_norm, foreach, *args, **kwargs)
 
 
 def _is_plain_number(norm: Any) -> bool:
-    return type(norm) is Tensor and norm.dtype == torch.float32 and norm.is_cpu and not norm.dim()
+    return type(norm) is Tensor and norm.dtype == torch.float32 and not norm.dim()
 
 
 _PATCH = _ClippingPatch()
