@@ -212,6 +212,24 @@ def test_a_weight_that_changes_inside_a_block_keeps_its_cast(change, has_grad, s
     assert report.native_steps + report.native_evaluations >= 4 or (has_grad and len(steps) > 1)
 
 
+@pytest.mark.parametrize("take_alias", [lambda p: p.data, lambda p: p.detach().numpy()], ids=["data", "numpy"])
+@pytest.mark.parametrize("first", [0, 8])
+def test_a_weight_that_changes_through_an_earlier_alias_keeps_its_cast(take_alias, first):
+    def train(model):
+        alias = take_alias(model.weight)
+        for step in range(12):
+            with torch.autocast("cpu"), torch.no_grad():
+                before = model(torch.ones(2, 4))
+                if step >= first:
+                    alias *= -1
+                yield from (before, model(torch.ones(2, 4)))
+
+    with without_budget():
+        seen, report = train_with_ones(train, accelerates=True)
+    assert seen == train_with_ones(train, accelerates=False)[0]
+    assert report.native_evaluations >= 4
+
+
 def test_evaluations_inside_one_block_are_native():
     def train(model):
         with torch.autocast("cpu"), torch.no_grad():

@@ -13,11 +13,16 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat.contexts import without_saved_tensors_hooks
 from manyhands._internal.torch_compat.modes import without_function_modes
-from manyhands._internal.torch_compat.tensors import tensor_version
+from manyhands._internal.torch_compat.tensors import count_storage_users, storage_id, tensor_version
 from manyhands.engine.tape.defer.weights import CHANGED_PARAMETER
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript, iter_slots
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.ir.switches import find_caching_block, use_autocast
+
+#: A weight's storage is used by that weight and by its Python object.
+OWN_USERS = 2
+#: The `id` of each weight whose ``data`` the script has taken. One that is reused costs only a checksum.
+aliased: set[int] = set()
 
 
 class _HeldCasts(threading.local):
@@ -25,6 +30,8 @@ class _HeldCasts(threading.local):
         #: By `id`, the weights whose casts torch may hold, and their versions at that time.
         self.weights: dict[int, Tensor] = {}
         self.versions: list[int] = []
+        #: Those that an array or an earlier ``data`` can change unseen, each with the sum of its bits.
+        self.shared: list[tuple[Tensor, int]] = []
         #: Whether the script has taken or set the ``data`` of one, whose changes no version counts.
         self.is_touched = False
         #: Whether a module is being called, whose caller will note its weights.
@@ -40,7 +47,7 @@ def wrap_clearing(original: Callable[[], None]) -> Callable[[], None]:
     @functools.wraps(original)
     def clear() -> None:
         if not torch.compiler.is_compiling():
-            held.weights, held.versions, held.is_touched = {}, [], False
+            held.weights, held.versions, held.shared, held.is_touched = {}, [], [], False
         original()
 
     return clear
@@ -53,6 +60,19 @@ def note_casts(weights: Iterable[Tensor]) -> None:
             new = {id(x): x for x in weights if id(x) not in held.weights and x.requires_grad and not x.is_inference()}
             held.weights |= new
             held.versions += map(tensor_version, new.values())
+            held.shared += [(x, _sum_bits(x)) for x in new.values() if _may_change_unseen(x)]
+
+
+def _may_change_unseen(x: Tensor) -> bool:
+    """A GPU's weights are left out, since reading them would wait."""
+    if not x.is_cpu or x.dtype is not torch.float32 or x.layout is not torch.strided:
+        return False
+    is_exported = not x.untyped_storage().resizable()
+    return is_exported or (id(x) in aliased and count_storage_users(storage_id(x)) > OWN_USERS)
+
+
+def _sum_bits(x: Tensor) -> int:
+    return int(x.detach().view(torch.int32).sum())
 
 
 def note_reason(reason: Reason) -> None:
@@ -80,4 +100,5 @@ def has_stale_casts() -> bool:
     if held.is_touched or not held.weights:
         return held.is_touched
     with without_function_modes():
-        return list(map(tensor_version, held.weights.values())) != held.versions
+        has_new_version = list(map(tensor_version, held.weights.values())) != held.versions
+        return has_new_version or any(_sum_bits(x) != bits for x, bits in held.shared)

@@ -537,8 +537,10 @@ def _set_data(parameter: Tensor, value: Tensor) -> None:
 
 
 def _note_touch(parameter: Tensor) -> None:
-    if not torch.compiler.is_compiling() and id(parameter) in cached_casts.held.weights:
-        cached_casts.held.is_touched = True
+    if not torch.compiler.is_compiling():
+        cached_casts.aliased.add(id(parameter))
+        if id(parameter) in cached_casts.held.weights:
+            cached_casts.held.is_touched = True
 
 
 def _finish_reads(parameter: Tensor) -> None:
