@@ -6,16 +6,19 @@ never lacks a participant.
 
 From the end of an epoch until the next training forward pass, the model holds the consensus parameters. The loop
 evaluates and saves those, and training continues from each worker's local ones.
+
+Weights that the loop loads are no progress. The strategy starts anew from them, or `diloco` would extrapolate the jump.
 """
 
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from torch import Tensor
+from torch import Tensor, nn
 
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.communication.communicator import FAILED_RANK_COUNTER, Communicator, ProgressCounters
 from manyhands.errors import BadInput, DeadlineExceeded, PeerLost
 from manyhands.parallel.interfaces import Partners
@@ -50,6 +53,7 @@ class _AsyncProgress:
     passes: list[_LocalPass] = field(default_factory=list)
     consensus_fingerprint: int | None = None  # the fingerprint of the consensus, while the model holds that
     own: list[Tensor] = field(default_factory=list)  # this worker's parameters in that time
+    before_load: int | None = None  # the fingerprint before `load_state_dict`, until the training goes on
 
 
 class AsyncCoordinator(Coordinator):
@@ -61,6 +65,8 @@ class AsyncCoordinator(Coordinator):
         self._arrivals = self._channels.enter_context(comm.open_progress_counters())
         self._arrival_count = 0
         self._partners = plan.strategy.exchange.partners
+        if self._partners is not Partners.MEMORY:  # there a load reaches all workers, and nothing is derived
+            self._channels.enter_context(intercept_torch(nn.Module, "load_state_dict", self._load))
 
     def add(self, learner: OptimizerDriver) -> None:
         super().add(learner)
@@ -70,6 +76,10 @@ class AsyncCoordinator(Coordinator):
         )
 
     def before_forward(self, learner: OptimizerDriver) -> None:
+        if self._paces[learner].before_load is not None and not self.alone:
+            if self._has_loaded(learner):
+                self.synchronize()
+            self._paces[learner].before_load = None
         if learner.paused is PausePoint.BETWEEN_STEPS and not self.alone:
             if learner.is_outdated:
                 self.lay_out(learner)
@@ -151,6 +161,48 @@ class AsyncCoordinator(Coordinator):
         for parameter, grad in zip(gradients.parameters, accumulated, strict=True):
             parameter.grad = grad
 
+    # -- loaded weights --------------------------------------------------------------------------------------------
+
+    def _load(self, load: Callable[..., Any], module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        parameters = set(module.parameters())
+        for learner, progress in list(self._paces.items()):
+            if learner.steps and progress.before_load is None and parameters.intersection(learner.gradients.parameters):
+                progress.before_load = compute_fingerprint(learner)
+        return load(module, *args, **kwargs)
+
+    def _has_loaded(self, learner: OptimizerDriver) -> bool:
+        """Return whether a load has left other weights. A loop may evaluate those, and then restore its own."""
+        if (before := self._paces[learner].before_load) is None:
+            return False
+        learner.collect_parameters()
+        return before != compute_fingerprint(learner)
+
+    def _start_from_loaded(self, learner: OptimizerDriver) -> None:
+        """Let the strategy start anew, if all workers have loaded weights. Collective."""
+        if not all(self._announcements.gather_values(self._has_loaded(learner))):
+            return
+        self._reject_change_under_servers()
+        self._paces[learner].before_load = None
+        loaded = [(piece.flat, piece.flat.clone()) for piece in learner.inner.pieces]
+        self.end_open_steps()
+        for flat, values in loaded:
+            flat.copy_(values)
+        learner.worker.reset_derived_state()
+
+    def _reject_change_under_servers(self) -> None:
+        if self._partners in (Partners.SERVERS, Partners.ROUND):
+            raise BadInput(
+                f"The loop has changed parameters under {self.plan.strategy}: parameter servers hold them, and would "
+                "not learn of it. Load weights before worker.prepare(), or with worker.load()."
+            )
+
+    @contextlib.contextmanager
+    def local_state(self) -> Iterator[None]:
+        with super().local_state():
+            yield
+            for progress in self._paces.values():  # a checkpoint brings the strategy's state with it
+                progress.before_load = None
+
     # -- synchronization -------------------------------------------------------------------------------------------
 
     def _before_announcement(self) -> None:
@@ -204,6 +256,8 @@ class AsyncCoordinator(Coordinator):
                 self._finish_idle_step(learner)
 
     def synchronize_now(self, *, at_end: bool = False) -> None:
+        for learner in self.learners:
+            self._start_from_loaded(learner)
         self.trained = any(
             self._announcements.gather_values(
                 any(progress.consensus_fingerprint is None for progress in self._paces.values())
@@ -237,11 +291,8 @@ class AsyncCoordinator(Coordinator):
         if progress.consensus_fingerprint == compute_fingerprint(learner):
             for piece, own in zip(learner.inner.pieces, progress.own, strict=False):
                 piece.flat.copy_(own)
-        elif self._partners in (Partners.SERVERS, Partners.ROUND):
-            raise BadInput(
-                f"The loop has changed parameters under {self.plan.strategy}: parameter servers hold them, and would "
-                "not learn of it. Load weights before worker.prepare(), or with worker.load()."
-            )
+        else:
+            self._reject_change_under_servers()
         progress.consensus_fingerprint, progress.own = None, []
 
     def _lay_out(self, learner: OptimizerDriver) -> None:
