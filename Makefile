@@ -47,15 +47,17 @@ CHECK_PYTHON := -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Python 
 create_venv = $(PYTHON) $(CHECK_PYTHON) || exit; test -x $(1)/bin/pip && $(1)/bin/python $(CHECK_PYTHON) 2>/dev/null || $(PYTHON) -m venv --clear $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-wide test-rest test-engine test-e2e test-all test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
+test test-wide test-rest test-engine test-e2e test-all test-measuring test-rare test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
+test-shard-%: export PYTHONDONTWRITEBYTECODE :=
 # Tests and benchmarks compare the builds for all instruction sets.
-test-wide test-rest test-e2e test-all test-lowest test-newest test-spinning bench: export MANYHANDS_BUILD := all
+test-shard-%: export MANYHANDS_BUILD := all
+test-wide test-rest test-e2e test-all test-measuring test-rare test-lowest test-newest test-spinning bench: export MANYHANDS_BUILD := all
 
-.PHONY: help demo study test test-wide test-rest collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-environments test-windows test-arm wheel wheels lint format native docs bench cores gpu validate
+.PHONY: test-extra help demo study test test-wide test-rest collect test-engine test-e2e test-all test-measuring test-rare test-lowest test-newest test-spinning test-environments test-windows test-arm wheel wheels lint format native docs bench cores gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
-	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
+	@sed -n 's/^\([a-z0-9%-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
 
 demo: native ## an unedited script in plain PyTorch and with manyhands, on one core and on all
 	@PYTHONPATH=$(dir $(lastword $(MAKEFILE_LIST))) $(BIN)/python -m benchmarks.demo $(ARGS)
@@ -87,9 +89,21 @@ test-e2e: .venv/.e2e native ## one real run of each library, example and README 
 	$(BIN)/pytest -m "e2e and not measures" $(E2E_SIDE_BY_SIDE) $(E2E_FILES) $(ARGS) || test $$? = 5
 	$(BIN)/pytest -m "e2e and measures" $(E2E_FILES) $(ARGS) || test $$? = 5
 
+test-all: .venv/.e2e native ## every check, and each test once but those of test-extra
+	@bash tests/stages.sh lint $(addprefix test-shard-,1 2 3 4 5 6 7 8) test-measuring
+
+test-shard-%: .venv/.e2e native ## one of its eight parts, as in test-shard-3
+	$(BIN)/pytest -m "not extra and not measures" $(SIDE_BY_SIDE) $$($(BIN)/python -m tests.durations $*) $(ARGS)
+
+test-measuring: .venv/.e2e native ## the tests that a busy machine could fail, one at a time
+	$(BIN)/pytest -m measures $$(grep -rl --include='test_*.py' mark.measures tests) $(ARGS)
+
+test-extra: ## sanitizers, Spark, Triton, spinning threads, other versions, installers and emulators, for hours
+	@bash tests/stages.sh test-rare test-spinning test-lowest test-newest test-environments test-windows test-arm
+
 # Spark's test needs Java, too.
-test-all: .venv/.e2e .venv/.spark .venv/.triton lint native test-lowest test-newest test-spinning ## every check and every test
-	$(BIN)/pytest $(SIDE_BY_SIDE) $(ARGS)
+test-rare: .venv/.e2e .venv/.spark .venv/.triton native
+	$(BIN)/pytest -m extra $(SIDE_BY_SIDE) $(ARGS)
 
 # Other tests make idle threads sleep. These spin, as on a user's machine, so one test runs at a time.
 test-spinning: .venv/.stamp native ## the engines' quick tests with OpenMP's default waiting

@@ -3,7 +3,7 @@
 A file's tests stay together: they share cached worker groups and computed results. The tests that name MPI form one
 more group, since every process would otherwise start its own ranks, each of which imports torch for four seconds. So
 do the GPU tests, whose process with mock devices ends whenever pytest leaves their folder. These two groups start
-first and the others by size, so that no long one is left for the end, when the other processes are idle.
+first and the others by duration, so that no long one is left for the end, when the other processes are idle.
 """
 
 import collections
@@ -12,6 +12,8 @@ import re
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
+from tests.durations import get_kind
+
 MPI = "what runs over MPI"
 DEVICES = "tests/devices/"
 #: Files that use the cached MPI ranks although their test ids do not contain "mpi".
@@ -19,10 +21,8 @@ MPI_FILES = (
     *("tests/communication/test_mpi.py", "tests/communication/test_windows.py"),
     "tests/parallel/strategies/test_window_store.py",
 )
-#: A slow test counts as so many quick ones, which take about 0.05 s each.
-SLOW_WEIGHT = 100
-#: A group whose slow tests set their own deadlines counts as so many more for each second of the longest one.
-DEADLINE_WEIGHT = 10
+#: What a test of each kind counts until its file is measured.
+NEW_TEST_S = collections.defaultdict(lambda: 5.0, quick=0.05, wide=0.05)
 
 
 def group(nodeid: str) -> str:
@@ -33,18 +33,16 @@ def group(nodeid: str) -> str:
     return MPI if file in MPI_FILES or re.search(r"[\[-]mpi[\]-]", name) else file
 
 
-def sort_by_group(items: list[pytest.Item]) -> None:
-    """Sort the selected tests group by group, the longest first."""
-    weights, deadlines = collections.Counter(), collections.Counter()
-    for item in items:
-        name, is_slow = group(item.nodeid), item.get_closest_marker("slow")
-        weights[name] += SLOW_WEIGHT if is_slow else 1
-        if is_slow and (timeout := item.get_closest_marker("timeout")):
-            deadlines[name] = max(deadlines[name], *timeout.args)
+def sort_by_group(items: list[pytest.Item], stored: dict[str, dict[str, float]]) -> None:
+    """Sort the selected tests group by group, the longest first by the ``stored`` durations."""
+    times_s = collections.Counter()
+    parts = collections.Counter((group(item.nodeid), get_kind(item.keywords)) for item in items)
+    for (name, kind), count in parts.items():
+        times_s[name] += stored.get(name, {}).get(kind, count * NEW_TEST_S[kind])
 
-    def place(item: pytest.Item) -> tuple[bool, int, str]:
+    def place(item: pytest.Item) -> tuple[bool, float, str]:
         name = group(item.nodeid)
-        return name not in (MPI, DEVICES), -weights[name] - DEADLINE_WEIGHT * deadlines[name], name
+        return name not in (MPI, DEVICES), -times_s[name], name
 
     items.sort(key=place)
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import settings
 
 from manyhands._internal.fast_import import paused_gc
-from tests import balance, ci, guards, matrices
+from tests import balance, ci, durations, guards, matrices
 
 guards.mark_session()
 os.environ["PYTHONFAULTHANDLER"] = "1"  # in the processes that tests start; pytest sees to its own
@@ -130,12 +130,18 @@ def undrawn(monkeypatch):
     monkeypatch.setattr(html, "render_chart_svg", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--store-durations", action="store_true", help="update tests/durations.json")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Register our marker and plugin, and try fewer Hypothesis examples in a run without the slow tests."""
     if not config.getoption("hypothesis_profile"):
         settings.load_profile(PROFILES.get(config.getoption("markexpr"), "manyhands"))
     config.addinivalue_line("markers", matrices.COVERING_MARKER)
     config.pluginmanager.register(ci)
+    if config.getoption("store_durations") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(durations.DurationStore(config))
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -160,7 +166,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     matrices.mark_wide_cases(items, {name for registry in REGISTRIES_BY_KIND.values() for name in registry})
     yield
     if hasattr(config, "workerinput"):  # one of xdist's processes
-        balance.sort_by_group(items)
+        balance.sort_by_group(items, durations.read())
     on_gpu = [item for item in items if item.get_closest_marker("gpu")]
     if on_gpu:
         import torch

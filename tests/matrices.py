@@ -7,9 +7,7 @@ import pytest
 
 Case = type(pytest.param())
 
-COVERING_MARKER = (
-    "covering(at_most=None): keep just enough cases quick to use each value of each parameter, and mark the others slow"
-)
+COVERING_MARKER = "covering(at_most=None): keep enough cases to use each parameter's values, and mark the rest extra"
 
 
 def mark_redundant_cases(items):
@@ -24,6 +22,7 @@ def mark_redundant_cases(items):
         for i, case in enumerate(cases):
             if i not in quick:
                 case.add_marker(pytest.mark.slow)
+                case.add_marker(pytest.mark.extra)
 
 
 def mark_wide_cases(items, features):

@@ -4,8 +4,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
-from tests import balance
+from tests import balance, durations
 
 ROOT = Path(__file__).parent.parent
 
@@ -27,18 +29,41 @@ def test_tests_are_grouped_by_file_or_by_mpi(nodeid, group):
 
 def test_sorting_keeps_groups_together_and_long_ones_first():
     nodeids = ["b.py::1", "a.py::1[mpi]", "a.py::2", "c.py::1", "d.py::slow", "c.py::2", "b.py::2[mpi]"]
-    items = [SimpleNamespace(nodeid=nodeid, get_closest_marker=nodeid.endswith) for nodeid in nodeids]
-    balance.sort_by_group(items)
+    items = [SimpleNamespace(nodeid=nodeid, keywords=nodeid.split("::")) for nodeid in nodeids]
+    balance.sort_by_group(items, {})
     expected = ["a.py::1[mpi]", "b.py::2[mpi]", "d.py::slow", "c.py::1", "c.py::2", "a.py::2", "b.py::1"]
     assert [item.nodeid for item in items] == expected
 
 
-def test_one_slow_test_with_a_long_deadline_starts_before_many_others():
-    slow, hour = {"slow": pytest.mark.slow}, {"timeout": pytest.mark.timeout(3600)}
-    marks = {f"a.py::{number}": slow for number in range(50)} | {"b.py::quick": hour, "c.py::long": slow | hour}
-    items = [SimpleNamespace(nodeid=nodeid, get_closest_marker=found.get) for nodeid, found in marks.items()]
-    balance.sort_by_group(items)
-    assert (items[0].nodeid, items[-1].nodeid) == ("c.py::long", "b.py::quick")
+def test_only_the_stored_durations_of_selected_kinds_count():
+    stored = {"a.py": {"quick": 1, "slow": 900}, "b.py": {"quick": 2}, "c.py": {"quick": 0.1, "wide": 3}}
+    kinds = [("a.py::1", []), ("b.py::1", []), ("c.py::1", ["wide"])]
+    items = [SimpleNamespace(nodeid=nodeid, keywords=markers) for nodeid, markers in kinds]
+    balance.sort_by_group(items, stored)
+    assert [item.nodeid for item in items] == ["c.py::1", "b.py::1", "a.py::1"]
+
+
+@given(st.lists(st.floats(0, 100), max_size=40))
+def test_shards_have_each_file_once_and_differ_by_at_most_the_longest(times_s):
+    stored = {f"{number}.py": {"slow": s, "extra": 1000 * number} for number, s in enumerate(times_s)}
+    shards = durations.divide(list(stored), stored)
+    assert sorted(file for shard in shards for file in shard) == sorted(stored)
+    totals_s = [sum(stored[file]["slow"] for file in shard) for shard in shards]
+    assert len(totals_s) == 8
+    assert max(totals_s) - min(totals_s) <= max(times_s, default=0) + 1e-9
+
+
+def test_a_run_replaces_only_the_durations_that_it_has_measured(pytester, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    pytester.makeini("[pytest]\nmarkers = slow")
+    pytester.makepyfile(test_a="import pytest\ndef test_1(): pass\n@pytest.mark.slow\ndef test_2(): pass")
+    path = pytester.makefile(".json", '{"test_a.py": {"quick": 999, "slow": 999}, "test_gone.py": {"quick": 1}}')
+    plugin = durations.DurationStore(pytester.parseconfig(), path)
+    pytester.inline_run("-m", "slow", "-p", "no:faulthandler", plugins=[plugin]).assertoutcome(passed=1)
+    ((file, times_s),) = durations.read(path).items()
+    assert (file, times_s["quick"], times_s["slow"] == 999) == ("test_a.py", 999, False)
+    with pytest.raises(pytest.UsageError, match="needs whole files"):
+        durations.DurationStore(pytester.parseconfig("-k", "test_1"), path)
 
 
 def test_every_listed_test_file_exists():

@@ -5,7 +5,6 @@ It has an end-to-end test of each library, example and README command.
 
 import ast
 import functools
-import itertools
 import os
 import re
 import shlex
@@ -20,7 +19,7 @@ import pytest
 from manyhands import testing
 from manyhands.communication import get_transport
 from manyhands.engine.kernels.bindings import library
-from tests import ci, conftest, test_examples
+from tests import ci, durations, test_examples
 from tests.test_documentation import ROOT, blocks, commands
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S
 
@@ -97,11 +96,11 @@ def test_a_missing_dependency_fails_only_in_ci(pytester, monkeypatch, variable, 
     result.assert_outcomes(**outcomes)
 
 
-#: Logs its arguments, fails for the target FAILING, and blocks for the target BLOCKING.
+#: Logs its arguments, and fails for the target FAILING.
 MOCK_MAKE = """#!/bin/bash
+[[ $1 != --* ]] || shift
 echo "${*@Q}" >>"$CALLS"
 echo "output of $1"
-[[ $1 != "$BLOCKING" ]] || exec tail -f "$CALLS"
 [[ $1 != "$FAILING" ]] || exit 2
 """
 
@@ -115,8 +114,8 @@ def run_ci(tmp_path):
         (tmp_path / name).write_text(MOCK_MAKE)
         (tmp_path / name).chmod(0o755)
 
-    def run_ci(failing="", blocking=""):
-        variables = {"CALLS": str(tmp_path / "calls"), "FAILING": failing, "BLOCKING": blocking}
+    def run_ci(failing=""):
+        variables = {"CALLS": str(tmp_path / "calls"), "FAILING": failing}
         variables |= {"PATH": f"{tmp_path}:{os.environ['PATH']}", "TMPDIR": str(tmp_path)}
         words = ["bash", ROOT / ".ci/run"]
         done = subprocess.run(words, env=os.environ | variables, capture_output=True, text=True, timeout=HANG_GUARD_S)
@@ -127,31 +126,17 @@ def run_ci(tmp_path):
 
 def read_outcomes(output):
     """Return the outcome of each stage, from the table that ends the output."""
-    rows = re.fullmatch(r"(?s).*\nstage +start +time\n(.*)\ntotal +\d+:\d\d\n", output)[1].splitlines()
-    return dict(re.fullmatch(r"(.+?) +\d+:\d\d +\d+:\d\d  (\w+)", row).groups() for row in rows)
+    rows = re.fullmatch(r"(?s).*\nstage +time\n(.*)\ntotal +\d+:\d\d\n", output)[1].splitlines()
+    return dict(re.fullmatch(r"(.+?) +\d+:\d\d  (\w+)", row).groups() for row in rows)
 
 
-def test_ci_prints_the_output_and_time_of_each_stage(run_ci):
-    done, calls = run_ci()
-    assert done.returncode == 0, done.stderr
-    assert sorted(re.findall(r"output of (.+)", done.stdout)) == sorted(target for target, *_ in calls)
-    assert list(read_outcomes(done.stdout).values()) == ["passed"] * (len(calls) + 3)  # the packages, and two waits
-
-
-@pytest.mark.parametrize(
-    ("failing", "blocking", "stage"),
-    [
-        ("test", "wheel", "lint and test"),
-        ("wheel", "", "wheel (background)"),
-        ("test-environments", "", "environment (background)"),
-    ],
-)
-def test_a_failing_stage_ends_ci_and_the_stage_beside_it(run_ci, failing, blocking, stage):
-    done, calls = run_ci(failing, blocking)
-    assert done.returncode == 2
-    assert read_outcomes(done.stdout)[stage] == "FAILED"
-    assert f"output of {failing}\n" in done.stdout
-    assert "test-e2e" not in [target for target, *_ in calls]
+@pytest.mark.parametrize("failing", ["", "test", "test-e2e"])
+def test_ci_runs_and_reports_each_stage_even_after_a_failure(run_ci, failing):
+    done, calls = run_ci(failing)
+    assert done.returncode == bool(failing), done.stderr
+    assert re.findall(r"output of (.+)", done.stdout) == [target for target, *_ in calls]
+    stages = "test", "test-rest", "test-e2e"
+    assert read_outcomes(done.stdout) == {x: "FAILED" if x == failing else "passed" for x in stages}
 
 
 def list_pytest_commands(*arguments):
@@ -162,34 +147,44 @@ def list_pytest_commands(*arguments):
     return [shlex.split(line) for line in lines if line.startswith(".venv/bin/pytest ")]
 
 
+#: The markers that a test can have.
+KINDS = "", "wide", "slow", "slow wide", "slow extra", "e2e", "e2e wide", "e2e measures"
+
+
 def get_selection(command):
     return command[command.index("-m") + 1]
 
 
-@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
-def test_the_stages_run_each_quick_or_end_to_end_test_exactly_once(run_ci, pytester, monkeypatch):
+@pytest.fixture
+def select(pytester, monkeypatch):
+    """``select(commands)`` returns the markers of each test that these commands run, among tests of every kind."""
+    if not shutil.which("make"):
+        pytest.skip("needs make")
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
-    names = "slow", "wide", "e2e", "measures"
-    kinds = {"_".join(["test_is", *kind]): kind for n in range(5) for kind in itertools.combinations(names, n)}
-    pytester.makeini("[pytest]\nmarkers =\n " + "\n ".join([*names, "timeout"]))
-    tests = ["".join(f"@pytest.mark.{x}\n" for x in kind) + f"def {name}(): pass" for name, kind in kinds.items()]
+    pytester.makeini("[pytest]\nmarkers =\n " + "\n ".join([*durations.KINDS, "timeout"]))
+    tests = [
+        "".join(f"@pytest.mark.{x}\n" for x in kind.split()) + f"def test_{n}(): pass" for n, kind in enumerate(KINDS)
+    ]
     pytester.makepyfile("\n".join(["import pytest", *tests]))
 
     def select(commands):
         runs = [pytester.inline_run("--collect-only", "-m", get_selection(x), plugins=[ci]) for x in commands]
-        return sorted(item.name for run in runs for item in run.getcall("pytest_collection_finish").session.items)
+        items = [item for run in runs for item in run.getcall("pytest_collection_finish").session.items]
+        return sorted(KINDS[int(item.name.removeprefix("test_"))] for item in items)
 
-    _, calls = run_ci()
-    stages = [command for call in calls for command in list_pytest_commands(*call)]
-    assert "test" in [target for target, *_ in calls]
-    assert select(stages) == sorted(name for name, kind in kinds.items() if "e2e" in kind or "slow" not in kind)
+    return select
 
-    quick = [command for command in stages if "e2e" not in get_selection(command)]
-    (wide,) = list_pytest_commands("test-wide")
-    assert select(quick) == select([wide])
-    for command in quick:  # with no fewer examples
-        profile = re.search(r"--hypothesis-profile=(\w+)", shlex.join(command))
-        assert (profile[1] if profile else conftest.PROFILES[get_selection(command)]) == "quick"
+
+def test_ci_runs_each_quick_or_end_to_end_test_exactly_once(run_ci, select):
+    commands = [command for call in run_ci()[1] for command in list_pytest_commands(*call)]
+    assert select(commands) == sorted(kind for kind in KINDS if "slow" not in kind)
+
+
+def test_the_stages_of_test_all_and_the_rare_tests_run_each_test_exactly_once(select):
+    commands = [command for x in ("test-shard-1", "test-measuring", "test-rare") for command in list_pytest_commands(x)]
+    assert select(commands) == sorted(KINDS)
+    shards = " ".join(str(number + 1) for number in range(durations.SHARDS))
+    assert f"$(addprefix test-shard-,{shards}) test-measuring" in (ROOT / "Makefile").read_text(encoding="utf-8")
 
 
 def test_deadlines_nest():

@@ -39,7 +39,7 @@ def test_one_case_of_each_test_and_of_each_feature_is_not_wide(pytester):
 
 
 def test_marker_makes_the_other_cases_slow(pytester):
-    pytester.makeini("[pytest]\nmarkers =\n slow\n covering")
+    pytester.makeini("[pytest]\nmarkers =\n slow\n extra\n covering")
     pytester.makeconftest("from tests.matrices import mark_redundant_cases as pytest_collection_modifyitems")
     pytester.makepyfile(MATRIX)
     items, _ = pytester.inline_genitems()

@@ -23,7 +23,7 @@ jobs:
   test:
     name: Python ${{ matrix.python }} on ${{ matrix.runner }}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: ${{ inputs.target == 'test-all' && 300 || 60 }}
+    timeout-minutes: ${{ inputs.target == 'test-all' && 360 || 90 }}
     strategy:
       fail-fast: false
       matrix:
@@ -35,12 +35,10 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # earlier releases are tested too
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - uses: mamba-org/setup-micromamba@v2
       # The test network needs root.
       - run: sudo --preserve-env --set-home env "PATH=$PATH" bash .ci/run
       - if: env.TARGET == 'test-all'

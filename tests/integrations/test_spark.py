@@ -14,6 +14,7 @@ from tests.launch.hosts.network import Network
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.extra,
     pytest.mark.skipif(
         not all(map(importlib.util.find_spec, ("pyspark", "pandas"))), reason="needs pyspark and pandas"
     ),

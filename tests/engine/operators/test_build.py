@@ -202,6 +202,7 @@ def test_a_wheel_for_a_named_platform_needs_zig(project, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("instruction_set", build.targets())
 @pytest.mark.parametrize("compiler", ["g++-11", "clang++-13"])

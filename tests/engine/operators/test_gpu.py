@@ -70,6 +70,7 @@ def test_launch_form_depends_on_the_sizes(mode, resident, streamed):
 
 @needs_triton
 @pytest.mark.slow
+@pytest.mark.extra
 def test_the_kernels_pass_their_tests_in_the_interpreter():
     file = "tests/engine/operators/test_gpu_recurrent.py"
     assert "skipped" not in python("-m", "pytest", "-q", "-p", "no:cacheprovider", file, TRITON_INTERPRET="1")
@@ -77,6 +78,7 @@ def test_the_kernels_pass_their_tests_in_the_interpreter():
 
 @needs_triton
 @pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.parametrize("capability", [80, 90])
 @pytest.mark.parametrize(
     ("mode", "hidden"),

@@ -19,7 +19,7 @@ from tests.engine.tape.programs import HERE, TIMEOUT_S, needs_library, run_rule_
 SOURCES = "runtime/program.cpp", "kernels/*", "conv/*", "recurrent/*", "matmul/[imps]*.cpp"
 SANITIZERS = ("-O1", "-g1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 
-pytestmark = [needs_library, pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]
+pytestmark = [needs_library, pytest.mark.slow, pytest.mark.extra, pytest.mark.timeout(2 * TIMEOUT_S)]
 
 
 def compile_driver(compiler, flags, folder):
