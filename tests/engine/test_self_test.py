@@ -47,9 +47,9 @@ selftest.main()
 print(json.dumps([len(patches), [name for name, forms in patches.items() if not forms & reached]]))
 """
 UNSEEN_FUNCTIONS = """
-from manyhands.engine.tape import interception
-interception._apply = lambda cls, *args: interception.FUNCTION_APPLY.__get__(None, cls)(*args)
-interception._get_function_attribute = type.__getattribute__
+from manyhands.engine.tape import wrappers
+wrappers._apply = lambda cls, *args: wrappers.FUNCTION_APPLY.__get__(None, cls)(*args)
+wrappers._get_function_attribute = type.__getattribute__
 """
 CORRECTED_UPDATES = """
 from manyhands.engine.patches import checks

@@ -30,7 +30,7 @@ from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engine.compiled import find_compiler_problem
-from manyhands.engine.tape.follow import interception
+from manyhands.engine.tape.follow import wrappers
 from manyhands.engine.tape.follow.attachment import ROUTE_MARK
 from manyhands.engine.tape.follow.follower import Follower
 
@@ -81,7 +81,7 @@ class CompiledCode:
     def _compile(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling():
             return original(*args, **kwargs)
-        interception.patch_compiler()
+        wrappers.patch_compiler()
         result = original(*args, **kwargs)
         if isinstance(result, nn.Module):
             self.route_module(result)

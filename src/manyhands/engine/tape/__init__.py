@@ -22,10 +22,10 @@ eager losses are weighted by the same code.
 """
 
 from manyhands.engine.tape.defer.weights import allow_concurrent_writes, note_private
-from manyhands.engine.tape.follow import interception, support
+from manyhands.engine.tape.follow import interception, support, wrappers
 from manyhands.engine.tape.follow.attachment import iter_parameters
 from manyhands.engine.tape.follow.follower import Follower
-from manyhands.engine.tape.follow.interception import find_replaced_function
+from manyhands.engine.tape.follow.replaced import find_replaced_function
 from manyhands.engine.tape.follow.single_calls.products import find_unhooked_gradient
 from manyhands.engine.tape.ir.memory import make_untracked_alias
 from manyhands.engine.tape.ir.reasons import BACKWARD_ARGUMENTS, Reason
@@ -71,4 +71,5 @@ __all__ = [
     "slow_step_listeners",
     "support",
     "unmark_early",
+    "wrappers",
 ]

@@ -23,7 +23,7 @@ from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
 from manyhands.communication.transports.torch_distributed.communicator import TorchCommunicator
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
-from manyhands.engine.tape import interception
+from manyhands.engine.tape import wrappers
 from manyhands.launch.script.record import read_field
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.parallel.strategies.parameter_server.server import run_servers
@@ -75,7 +75,7 @@ def work(
 
     defer_compiler(options)
     if counts_passes and read_field("folder"):
-        interception.install()  # first, since a native backward pass does not call what it has wrapped
+        wrappers.install()  # first, since a native backward pass does not call what it has wrapped
     watch = ScriptStopwatch(after_step)
     watch.install(counts_passes=counts_passes)
     with _as_rank(comm) if is_ranked else _as_worker(comm, options, shares, loaders):

@@ -15,11 +15,11 @@ from manyhands._internal.call_stack import (
     iter_frames,
 )
 from manyhands._internal.torch_patches import intercept_torch
-from manyhands.engine.tape import interception
+from manyhands.engine.tape import wrappers
 
 Call = Callable[..., Any]
 #: These pass the user's calls on, as the standard library does.
-_PASSING_MODULES = str(__package__), interception.__name__, torch_patches.__name__
+_PASSING_MODULES = str(__package__), wrappers.__name__, torch_patches.__name__
 
 
 def wrap(owner: Any, name: str, handle: Call) -> None:

@@ -13,7 +13,7 @@ from torch.utils.hooks import RemovableHandle
 
 from manyhands._internal.call_stack import CodeOwner, get_module_name, get_owner, iter_frames
 from manyhands._internal.torch_patches import intercept_torch
-from manyhands.engine.tape import interception
+from manyhands.engine.tape import wrappers
 
 
 class StepListener:
@@ -99,7 +99,7 @@ def _is_called_by_engine() -> bool:
         if get_owner(frame) in (CodeOwner.LIBRARY, CodeOwner.USER):
             break
         module = get_module_name(frame)
-        # The interception only passes on the calls of a script.
-        if module.startswith("manyhands.engine.") and module != interception.__name__:
+        # The wrappers only pass on the calls of a script.
+        if module.startswith("manyhands.engine.") and module != wrappers.__name__:
             return True
     return False

@@ -90,10 +90,9 @@ def join(
     behind a `DistributedSampler` are not compared, and a loader prepared after the first step only warns.
 
     Models use the engine of `accelerate` until the worker closes; ``engine="native"`` logs the reason for each
-    fallback, and ``"graph"`` turns on CUDA graphs.
-    PyTorch also computes the steps of ``manyhands check``, and on several workers those with
-    a partitioned model, `gather`, BatchNorm over the global batch, ``torch.autograd.grad`` by parameters, or loss terms
-    that need different weights (a masked mean plus a plain one).
+    fallback, and ``"graph"`` turns on CUDA graphs. PyTorch also computes the steps of ``manyhands check``, and on
+    several workers those with a partitioned model, `gather`, BatchNorm over the global batch, ``torch.autograd.grad``
+    by parameters, or loss terms that need different weights (a masked mean plus a plain one).
 
     A prepared loader splits batches only in iteration and ``next()``; training on a loader rebuilt from it is rejected.
     Custom samplers are read 64 batches ahead, and a stream keeps its random state within a pass. Parameter servers skip

@@ -4,7 +4,7 @@ import threading
 import weakref
 
 from manyhands._internal.patching import bypassed_modules
-from manyhands.engine.tape.follow import interception
+from manyhands.engine.tape.follow import interception, wrappers
 from manyhands.engine.tape.follow.step import FollowedStep
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.policy.backoff import TOO_SMALL
@@ -37,7 +37,7 @@ class Bypass:
         self._reason: Reason = TOO_DIVIDED
         #: What the last steps have taken on average, and the clock at the end of the last. These are for reports.
         self._step_s = self._charged_s = self._began_s = 0.0
-        self._unpatch = weakref.finalize(self, interception.install_frequent().close)
+        self._unpatch = weakref.finalize(self, wrappers.install_frequent().close)
 
     def consider(self, step: FollowedStep) -> None:
         """Note a training step that was not simply native."""
@@ -94,7 +94,7 @@ class Bypass:
     def end(self) -> None:
         """Follow steps again."""
         if self.is_active:
-            self._unpatch = weakref.finalize(self, interception.install_frequent().close)
+            self._unpatch = weakref.finalize(self, wrappers.install_frequent().close)
             bypassed_modules.difference_update(self.models.copy())
             interception.bypasses[:] = [x for x in interception.bypasses if x() not in (None, self._count_pass)]
             self.is_active = False

@@ -26,7 +26,15 @@ from manyhands.engine.tape.compile.arena import MAX_WAIT_S
 from manyhands.engine.tape.defer import surroundings
 from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S
-from manyhands.engine.tape.follow import accounting, concurrent_passes, data_parallel, endings, interception
+from manyhands.engine.tape.follow import (
+    accounting,
+    concurrent_passes,
+    data_parallel,
+    endings,
+    interception,
+    replaced,
+    wrappers,
+)
 from manyhands.engine.tape.follow.bypass import Bypass
 from manyhands.engine.tape.follow.checkpoints import follow_checkpoint
 from manyhands.engine.tape.follow.routing import cast_result
@@ -67,7 +75,7 @@ def _find_obstacle(context: surroundings.Surroundings) -> Reason | None:
         return Reason("the step calls compiled code", Cause.COMPILED)
     if count_active_modes():
         return Reason("a mode watches the step", Cause.WATCHED)
-    if name := interception.find_replaced_function():
+    if name := replaced.find_replaced_function():
         return Reason(f"{name} was replaced", Cause.PATCHED)
     return surroundings.find_obstacle(context)
 
@@ -80,7 +88,7 @@ def _load_start_check() -> Table:
         w.call(torch.compiler.is_compiling),
         w.not_(w.is_(w.call(get_frame_compiler), None)),
         data_parallel.plan_excluded_forward(),
-        interception.plan_replaced(),
+        replaced.plan_replaced(),
         w.call(surroundings.load_obstacle_check(), w.argument(0)),
     )
     return w.make_table("can_start", ["context"], w.not_(is_disturbed))
@@ -125,7 +133,7 @@ class Follower:
         self.early = self.store.early
         #: The thread that is inside a call that is not followed.
         self.passing_thread = 0
-        self._uninstall = weakref.finalize(self, interception.install().close)
+        self._uninstall = weakref.finalize(self, wrappers.install().close)
         self.bypass = Bypass(self.store)
         interception.open_followers.add(self)
 

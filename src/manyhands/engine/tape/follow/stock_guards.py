@@ -22,7 +22,7 @@ from manyhands._internal.torch_compat.modules import (
 from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.operators.common.user_code import CALL_METHODS, find_user_method
-from manyhands.engine.tape.follow.interception import is_foreign
+from manyhands.engine.tape.follow.replaced import is_foreign
 
 #: Their ``forward`` reads only their attributes and its argument's shape, and has no effect of its own.
 STOCK_CLASSES = frozenset({

@@ -21,7 +21,7 @@ from manyhands._internal.torch_compat.autograd import TOTAL_NORM
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engine.acceleration import accelerate
-from manyhands.engine.tape import Reason, interception, iter_parameters, support
+from manyhands.engine.tape import Reason, interception, iter_parameters, support, wrappers
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.scripts.accelerate.compare.evaluations import EvaluationObserver, wait_for_gpu
 from manyhands.scripts.accelerate.compare.start import start_times_s
@@ -185,7 +185,7 @@ def _sample(tensor: Tensor) -> Tensor:
 def observe_script(member: WorkerContext, mode: RunMode) -> Iterator[None]:
     """Enclose the script. Report each snapshot and evaluation, and then the other fields of an `ObservedRun`."""
     if mode == "accelerated":
-        interception.install()  # first, since a native backward pass does not call what it has wrapped
+        wrappers.install()  # first, since a native backward pass does not call what it has wrapped
     else:
         support.forbid_recording("this is the plain run of --compare")
     handle = accelerate() if mode == "accelerated" else None
