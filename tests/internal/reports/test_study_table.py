@@ -9,10 +9,11 @@ from rich.console import Console
 from manyhands._internal.reports.document import AnalysisTable
 from manyhands._internal.reports.formatting import format_bytes
 from manyhands.parallel.interfaces import StepParts
+from manyhands.research.studies.analysis.advice import recommend_plan
 from manyhands.research.studies.analysis.cell_summary import summarize
+from manyhands.research.studies.analysis.headline import describe_choice
 from manyhands.research.studies.analysis.plan_stats import collect_plan_stats
-from manyhands.research.studies.analysis.sentences import describe_anomalies
-from manyhands.research.studies.analysis.sentences import describe_fastest as fastest
+from manyhands.research.studies.analysis.sentences import describe_anomalies, describe_weak_learners
 from manyhands.research.studies.report.cell_table import build_cell_table, convert_listing
 from tests.research.studies.fakes import cell, measurement, row
 
@@ -122,8 +123,12 @@ def test_oversubscribed_rejected_and_failed_cells_are_marked():
     assert "synchronous with 1 worker failed in 1 of 2 runs: it broke" in messages
 
 
+def recommend(*pairs):
+    return recommend_plan(collect_plan_stats(summarize_pairs(*pairs), [r for _, r in pairs]), to_target=False)
+
+
 def describe_fastest(*pairs):
-    return fastest(collect_plan_stats(summarize_pairs(*pairs), [r for _, r in pairs]))
+    return describe_choice(recommend(*pairs))[:1]
 
 
 def test_the_fastest_plan_is_named_with_the_best_single_process():
@@ -132,12 +137,12 @@ def test_the_fastest_plan_is_named_with_the_best_single_process():
         (ONE, row(ONE)),
         (TWO, row(TWO, measured=measurement(2, 0.005))),
         (threaded, row(threaded, measured=measurement(1, 0.008), threads=2)),
-    ) == ["Fastest: synchronous with 2 workers, 1.60× as fast as one process with 2 threads, 95.0 % accuracy."]
+    ) == ["Fastest: synchronous with 2 workers is 1.60× as fast as one process with 2 threads."]
 
 
 def test_summary_reports_when_no_plan_beats_one_process():
     assert describe_fastest((ONE, row(ONE)), (TWO, row(TWO, measured=measurement(2, 0.02)))) == [
-        "Nothing here is faster than one process with 1 thread: synchronous with 2 workers is 0.50× as fast."
+        "No plan is faster: synchronous with 2 workers is 0.50× as fast as one process with 1 thread."
     ]
 
 
@@ -153,11 +158,17 @@ def test_summary_reports_when_no_plan_beats_one_process():
             "computing a share takes 9 ms where the whole takes 9 ms",
         ),
         (measurement(2, 0.004), "more than dividing the work explains"),
-        (measurement(2, 0.006, test_accuracy=0.9), "learns less: 90.0 % accuracy against 95.0 % of one worker."),
     ],
 )
 def test_unexpected_result_gets_an_explanation(two, expected):
     assert [x for x in describe_anomalies(make_lines(two)) if expected in x]
+
+
+def test_plan_that_learns_less_is_named():
+    advice = recommend((ONE, row(ONE)), (TWO, row(TWO, measured=measurement(2, 0.006, test_accuracy=0.9))))
+    assert describe_weak_learners(advice) == [
+        "synchronous with 2 workers learns less: 90.0 % accuracy against 95.0 % of one process."
+    ]
 
 
 def test_slow_whole_batch_strategy_is_explained_by_its_design():

@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 
 from manyhands.cli import options
 from manyhands.cli.arguments.request import build_task_and_plan
-from manyhands.research.studies.analysis import compare
 from manyhands.research.studies.analysis.advice import format_train_command, recommend_plan
 from manyhands.research.studies.analysis.cell_summary import summarize
 from manyhands.research.studies.analysis.curves import compute_mean_curve, find_cost_to_target, find_crossing
 from manyhands.research.studies.analysis.plan_stats import collect_plan_stats, estimate_paired_ratio
+from manyhands.research.studies.analysis.presets import COMPARE
 from manyhands.research.studies.fits import compute_t_quantile
 from tests.research.studies.fake_curves import EPOCH, Runs, history
 from tests.research.studies.fakes import cell, row, study
 
 
 def analyze_runs(runs):
-    return compare.analyze(study(analysis="compare"), runs.rows, runs.lines)
+    return COMPARE(study(analysis="compare"), runs.rows, runs.lines)
 
 
 def one():
@@ -103,9 +103,9 @@ def test_task_can_set_the_target():
 def test_faster_plan_is_recommended_with_reason_interval_and_command():
     analysis = analyze_runs(one().add(workers=2, speed=1.7).add("slice_update", 2, speed=0.9))
     first = analysis.sentences[0]
-    assert first.startswith("Use synchronous with 2 workers: it reaches 94.0 % accuracy in ")
+    assert first.startswith("Fastest: synchronous with 2 workers reaches 94.0 % accuracy ")
     assert "1.71× [" in first  # the mean of ratios that differ a little
-    assert "95 % over 3 pairs of runs] as fast as the best single process (one process with 1 thread" in first
+    assert "95 % over 3 pairs of runs] as fast as one process with 1 thread. It takes 173 ms" in first
     assert "because it trains on 1.71× as many samples a second" in first
     assert "--strategy synchronous --workers 2 --threads 1 " in analysis.command
     assert analysis.tables[0].body[0][0] == "synchronous with 2 workers"
@@ -115,15 +115,16 @@ def test_faster_plan_is_recommended_with_reason_interval_and_command():
 
 def test_faster_but_learning_less_is_not_recommended():
     analysis = analyze_runs(one().add("slice_own_batch", 2, speed=1.9, ends=0.90))
-    assert analysis.sentences[0].startswith("Stay with one process (1 thread")
+    assert analysis.sentences[0].startswith("Stay with one process with 1 thread")
     assert "1 plan of several workers learns less than one process" in analysis.sentences[0]
-    assert "slice_own_batch with 2 workers least (90.0 % accuracy)" in analysis.sentences[1]
+    assert "slice_own_batch with 2 workers learns least: 90.0 % accuracy against 95.0 %" in analysis.sentences[1]
     assert "--workers 1 " in analysis.command
 
 
 def test_tie_recommends_one_process():
     analysis = analyze_runs(one().add(workers=2, speed=1.02, spread=0.2))
-    assert analysis.sentences[0].startswith("Stay with one process")
+    assert "Stay with one process" in analysis.sentences[0]
+    assert "--workers 1 " in analysis.command
     assert "these runs show no clear difference" in analysis.sentences[0]
 
 
@@ -139,7 +140,7 @@ def test_an_oversubscribed_plan_is_never_recommended_however_fast():
     assert "would need more cores than there are" in analysis.sentences[0]
     listed = analysis.tables[0].body[-1]
     assert "oversubscribed" in listed[-1]
-    assert [listed[analysis.tables[0].head.index(k)] for k in ("speed-up", "time to target", "gain")] == ["–"] * 3
+    assert [listed[analysis.tables[0].head.index(k)] for k in ("throughput", "time to target", "speed-up")] == ["–"] * 3
     shown = {
         p.x
         for c in analysis.charts
@@ -152,25 +153,25 @@ def test_an_oversubscribed_plan_is_never_recommended_however_fast():
 
 def test_single_runs_need_a_large_gain_and_report_unknown_uncertainty():
     little = analyze_runs(Runs().add(runs=1).add(workers=2, speed=1.1, runs=1))
-    assert little.sentences[0].startswith("Stay with one process")
-    assert "too small a gain to rely on after one run" in little.sentences[0]
+    assert little.sentences[0].startswith("No clear gain: ")
+    assert "Stay with one process with 1 thread: the gain is too small to rely on after one run" in little.sentences[0]
     much = analyze_runs(Runs().add(runs=1).add(workers=2, speed=1.6, runs=1))
-    assert much.sentences[0].startswith("Use synchronous with 2 workers")
+    assert much.sentences[0].startswith("Fastest: synchronous with 2 workers")
     assert "measured only once" in much.sentences[0]
 
 
 def test_best_single_process_is_chosen_across_thread_counts():
     runs = one().add(threads=2, speed=1.9).add(workers=2, speed=1.7)
     advice = recommend_plan(runs.contenders)
-    assert advice.alone.plan.threads == 2
-    assert advice.use is advice.alone
-    assert analyze_runs(runs).sentences[0].startswith("Stay with one process (2 threads")
+    assert advice.baseline.plan.threads == 2
+    assert advice.use is advice.baseline
+    assert "Stay with one process with 2 threads" in analyze_runs(runs).sentences[0]
 
 
 def test_fewer_samples_count_as_a_gain_like_faster_steps():
     early = (0.94, 0.95, 0.95)
     analysis = analyze_runs(one().add("slice_own_batch", 2, speed=1.0, values=early))
-    assert analysis.sentences[0].startswith("Use slice_own_batch with 2 workers")
+    assert analysis.sentences[0].startswith("Fastest: slice_own_batch with 2 workers")
     assert "because it needs 0.3" in analysis.sentences[0]
 
 
@@ -224,9 +225,9 @@ def test_with_two_seeds_each_must_show_a_gain():
         runs.add(workers=2, seeds=(0,), speed=2.5, runs=8).add(workers=2, seeds=(1,), speed=second, runs=8)
         return analyze_runs(runs).sentences[0]
 
-    assert advised(1.5).startswith("Use synchronous with 2 workers")
-    assert advised(0.95).startswith("Stay with one process")
-    assert "but not with every seed" in advised(0.95)
+    assert advised(1.5).startswith("Fastest: synchronous with 2 workers")
+    assert advised(0.95).startswith("No clear gain: ")
+    assert "Stay with one process with 1 thread: the gain does not show with every seed" in advised(0.95)
 
 
 def test_the_best_of_many_plans_must_gain_more_than_the_only_one():
@@ -269,14 +270,14 @@ def test_everything_failed():
 
 
 def test_nothing_measured_yet():
-    analysis = compare.analyze(study(analysis="compare"), [], [])
+    analysis = COMPARE(study(analysis="compare"), [], [])
     assert analysis.sentences[0].startswith("No plan can be recommended")
     assert (analysis.charts, analysis.tables) == ((), ())
 
 
 def test_the_single_process_failed():
     analysis = analyze_runs(Runs().fail().add(workers=2))
-    assert analysis.sentences[0].startswith("Use synchronous with 2 workers")
+    assert analysis.sentences[0].startswith("Fastest: synchronous with 2 workers")
     assert "there is no single process to compare it with" in analysis.sentences[0]
 
 
@@ -284,8 +285,8 @@ def test_task_without_accuracy_is_judged_by_test_loss():
     runs = Runs(scale="test_loss").add(ends=0.40).add(workers=2, speed=1.6, ends=0.40)
     runs.add("slice_own_batch", 2, speed=2.0, ends=0.60)
     analysis = analyze_runs(runs)
-    assert analysis.sentences[0].startswith("Use synchronous with 2 workers: it reaches a test loss of 0.408")
-    assert "slice_own_batch with 2 workers least (a test loss of 0.6)" in analysis.sentences[1]
+    assert analysis.sentences[0].startswith("Fastest: synchronous with 2 workers reaches a test loss of 0.408")
+    assert "slice_own_batch with 2 workers learns least: a test loss of 0.6 against 0.4" in analysis.sentences[1]
     assert "test loss" in analysis.tables[0].head
 
 
@@ -329,13 +330,13 @@ def test_unreachable_target_is_not_reported_as_learning_less():
     task = {"target_accuracy": 0.99}
     assert analyze_runs(Runs().add(task=task).add(workers=2, task=task, ends=0.97)).sentences[:2] == (
         "No plan can be recommended: 1 plan of several workers did not reach the target in every run.",
-        "2 plans of 2 did not reach the target in every run; one process with 1 thread learns least (95.0 % accuracy).",
+        "2 plans of 2 did not reach the target in every run; one process with 1 thread learns least: 95.0 % accuracy.",
     )
 
 
 def test_learning_is_unknown_without_a_single_process():
     learning = analyze_runs(Runs().fail().add(workers=2)).sentences[1]
-    assert learning == "It is not known whether several workers learn as much as one process."
+    assert learning == "The accuracy at the end is 95.0 %; for 1 plan there is no single process to compare with."
 
 
 def test_fastest_plan_that_learns_less_is_not_reported_as_a_tie():

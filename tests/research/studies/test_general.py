@@ -1,12 +1,12 @@
 """Tests of the general analysis: summary sentences, charts and scaling laws."""
 
-from manyhands.research.studies.analysis import general
+from manyhands.research.studies.analysis.presets import GENERAL
 from tests.research.studies.fake_curves import Runs
 from tests.research.studies.fakes import study
 
 
 def analyze_runs(runs):
-    return general.analyze(study(), runs.rows, runs.lines)
+    return GENERAL(study(), runs.rows, runs.lines)
 
 
 def test_summary_covers_speed_learning_bottleneck_reliability_and_failures():
@@ -14,9 +14,9 @@ def test_summary_covers_speed_learning_bottleneck_reliability_and_failures():
     runs.fail("slice_update", 2, status="refused", reason="it cannot be. Use another.")
     result = analyze_runs(runs).sentences
     assert len(result) == 5
-    assert result[0].startswith("Fastest: synchronous with 2 workers, 1.7")
+    assert result[0].startswith("Fastest: synchronous with 2 workers is 1.7")
     assert "[" in result[0]
-    assert result[1].startswith("1 plan of 3 learns less than one worker, slice_own_batch with 2 workers")
+    assert result[1].startswith("1 plan of 3 learns less than one process; slice_own_batch with 2 workers")
     assert result[2] == (
         "What limits synchronous with 2 workers is computing, 60 % of its step (communicating and waiting 30 %, "
         "updating 10 %)."
@@ -65,7 +65,7 @@ def test_oversubscribed_plans_are_excluded_from_fits():
 
 
 def test_empty_study_has_no_findings():
-    result = general.analyze(study(), [], [])
+    result = GENERAL(study(), [], [])
     assert (result.sentences, result.charts, result.notes) == ((), (), ())
 
 
@@ -75,6 +75,6 @@ def test_first_task_is_in_the_summary_and_others_in_the_notes():
         task = {"batch_size": batch}
         runs.add(task=task, global_batch=batch).add(workers=2, speed=speed, task=task, global_batch=batch)
     result = analyze_runs(runs)
-    assert result.sentences[0].startswith("Fastest: synchronous with 2 workers at batch 100, 1.7")
-    assert result.notes[0].startswith("Fastest: synchronous with 2 workers at batch 400, 1.9")
+    assert result.sentences[0].startswith("Fastest: synchronous with 2 workers at batch 100 is 1.7")
+    assert result.notes[0].startswith("Fastest: synchronous with 2 workers at batch 400 is 1.9")
     assert "as fast as one process with 1 thread at batch 400" in result.notes[0]

@@ -5,16 +5,16 @@ import re
 
 import pytest
 
-from manyhands.research.studies.analysis import compare, general
+from manyhands.research.studies.analysis.presets import COMPARE, GENERAL
 from tests.research.studies.fake_curves import Runs
 from tests.research.studies.fakes import study
 
-pytestmark = pytest.mark.parametrize("kind", [general, compare], ids=["general", "compare"])
+pytestmark = pytest.mark.parametrize("kind", [GENERAL, COMPARE], ids=["general", "compare"])
 
 
 def analyze_runs(kind, runs, where=lambda row: True, **fields):
     runs.rows = [dataclasses.replace(row, **fields) if where(row) else row for row in runs.rows]
-    return kind.analyse(study(), runs.rows, runs.lines)
+    return kind(study(), runs.rows, runs.lines)
 
 
 def ratios(analysis):
@@ -38,13 +38,13 @@ def test_disturbed_runs_are_no_headline(kind, workers):
 def test_a_disturbed_plan_is_set_aside_and_the_others_are_ranked(kind):
     runs = Runs().add().add(workers=2, speed=1.5).add("local", 2, speed=1.9)
     headline = analyze_runs(kind, runs, lambda r: r.plan["strategy"] == "local", noisy=True).sentences[0]
-    assert re.match(r"(Use|Fastest:) synchronous with 2 .* Not ranked.*: 1 plan\.$", headline)
+    assert re.match(r"Fastest: synchronous with 2 .* Not ranked.*: 1 plan\.$", headline)
 
 
 def test_changing_speed_widens_the_range_and_keeps_the_headline(kind):
     runs = Runs().add(spread=0).add(workers=2, speed=1.8, spread=0)
     assert "1.80× [1.80 … 1.80" in analyze_runs(kind, runs).sentences[0]
-    assert re.match(r"(Use|Fastest).* 1.80× \[1.21 … 2.00", analyze_runs(kind, runs, disturbance=2.0).sentences[0])
+    assert re.match(r"Fastest.* 1.80× \[1.21 … 2.00", analyze_runs(kind, runs, disturbance=2.0).sentences[0])
 
 
 def test_ratio_explained_by_drift_is_a_range_capped_at_the_cores(kind):

@@ -10,8 +10,9 @@ import torch
 from manyhands import Task, studies
 from manyhands.errors import BadInput
 from manyhands.research.literature.compression_study import report as compression
-from manyhands.research.studies.analysis import compare, general, primary_metric
+from manyhands.research.studies.analysis import primary_metric
 from manyhands.research.studies.analysis.curves import compute_default_target, is_no_worse
+from manyhands.research.studies.analysis.presets import COMPARE, GENERAL
 from manyhands.research.studies.analysis.target_samples import samples_to_target
 from tests.research.studies.fake_curves import Runs, history
 from tests.research.studies.fakes import cell, measurement, row, study
@@ -26,7 +27,7 @@ def with_metric(of, name, value, higher):
     )
 
 
-@pytest.mark.parametrize("kind", [general, compare])
+@pytest.mark.parametrize("kind", [GENERAL, COMPARE])
 @pytest.mark.parametrize(
     ("name", "higher", "worse"),
     [("rmse", None, "local"), ("r2", None, "gossip"), ("mine", False, "local"), ("mine", True, "gossip")],
@@ -35,7 +36,7 @@ def test_the_metric_and_its_direction_decide_although_accuracies_are_equal(kind,
     runs = Runs().add().add("local", 2).add("gossip", 2)
     values = {"synchronous": 0.5, "local": 0.7, "gossip": 0.3}
     runs.rows = [with_metric(r, name, values[r.plan["strategy"]], higher) for r in runs.rows]
-    analysis = kind.analyse(study(), runs.rows, runs.lines)
+    analysis = kind(study(), runs.rows, runs.lines)
     for words in ("1 plan of 3 learns less", worse, f"test {name} of {values[worse]}"):
         assert words in analysis.sentences[1]
     assert f"{name}-by-samples" in [chart.name for chart in analysis.charts]
@@ -43,8 +44,8 @@ def test_the_metric_and_its_direction_decide_although_accuracies_are_equal(kind,
 
 def test_a_regression_without_metrics_is_judged_by_its_test_loss():
     runs = Runs(scale="test_loss").add(ends=0.2).add(workers=2, ends=0.2, speed=1.5).add("local", 2, speed=1.9)
-    fastest, learning, *_ = general.analyze(study(), runs.rows, runs.lines).sentences
-    assert fastest.startswith("Fastest: synchronous")
+    fastest, learning, *_ = GENERAL(study(), runs.rows, runs.lines).sentences
+    assert fastest.startswith("Fastest among those that learn as much: synchronous")
     assert learning.endswith("a test loss of 0.95 against 0.2.")
 
 
@@ -103,31 +104,32 @@ def with_curves(runs, values_of):
 
 
 @pytest.mark.covering
-@pytest.mark.parametrize("kind", [general, compare])
+@pytest.mark.parametrize("kind", [GENERAL, COMPARE])
 @pytest.mark.parametrize("seeds", [(0,), (0, 1, 2)])
 @pytest.mark.parametrize("repeat", [1, 3])
 def test_a_plan_with_a_run_that_ends_in_nan_learns_least(kind, seeds, repeat):
     runs = Runs().add(seeds=seeds).add("gossip", 2, seeds=seeds).add("local", 2, speed=1.9, seeds=seeds)
     ends = {("local", repeat): math.nan, **{("gossip", n): 0.6 for n in (1, 2, 3)}}
     with_curves(runs, lambda of: (0.1, 0.5, ends.get((of.plan["strategy"], of.repeat), 0.8)))
-    analysis = kind.analyse(study(), runs.rows, runs.lines)
+    analysis = kind(study(), runs.rows, runs.lines)
     text = " ".join(analysis.sentences)
-    assert not re.search("(Use|Fastest:) local", text)
-    assert re.search("local with 2 workers( on shared)? least.* nan", text)
+    assert not re.search("[fF]astest[^:]*: local", text)
+    assert re.search("local with 2 workers learns least.* nan", text)
 
 
 def test_a_metric_that_begins_with_nan_has_a_time_to_its_target():
     runs = with_curves(Runs().add().add(workers=2, speed=1.5, spread=0), lambda _: (0.1, math.nan, 0.8))
-    analysis = compare.analyze(study(), runs.rows, runs.lines)
-    assert analysis.sentences[0].startswith("Use synchronous with 2 workers: it reaches a test mine of 0.784 in 200 ms")
+    analysis = COMPARE(study(), runs.rows, runs.lines)
+    assert analysis.sentences[0].startswith("Fastest: synchronous with 2 workers reaches a test mine of 0.784 ")
+    assert "It takes 200 ms" in analysis.sentences[0]
 
 
-@pytest.mark.parametrize("kind", [general, compare])
+@pytest.mark.parametrize("kind", [GENERAL, COMPARE])
 def test_single_process_ending_in_nan_sets_no_baseline_or_target(kind):
     runs = Runs().add().add(workers=2, speed=1.5)
     with_curves(runs, lambda of: (0.1, 0.5, math.nan if of.workers == 1 else 0.8))
-    analysis = kind.analyse(study(), runs.rows, runs.lines)
-    assert re.match("(Use|Fastest:) synchronous with 2", analysis.sentences[0])
+    analysis = kind(study(), runs.rows, runs.lines)
+    assert re.match("Fastest: synchronous with 2", analysis.sentences[0])
     assert not any("reaches a test mine of nan" in chart.title for chart in analysis.charts)
 
 

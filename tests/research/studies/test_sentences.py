@@ -5,24 +5,45 @@ import dataclasses
 import pytest
 
 from manyhands.research.studies.analysis import plan_stats, sentences
+from manyhands.research.studies.analysis.advice import recommend_plan
+from manyhands.research.studies.analysis.headline import describe_choice
+from manyhands.research.studies.analysis.plan_stats import group_by_task
+from manyhands.research.studies.analysis.presets import GENERAL
 from tests.research.studies.fake_curves import Runs
-from tests.research.studies.fakes import measurement
+from tests.research.studies.fakes import measurement, study
+
+
+def analyze(runs):
+    return GENERAL(study(), runs.rows, runs.lines)
+
+
+def describe_learning(runs):
+    return sentences.describe_learning(
+        [recommend_plan(p, to_target=False) for p in group_by_task(runs.contenders).values()]
+    )
+
+
+def describe_fastest(runs):
+    comparisons = [recommend_plan(plans, to_target=False) for plans in group_by_task(runs.contenders).values()]
+    return [" ".join(describe_choice(advice)) for advice in comparisons]
 
 
 def test_equal_learning_is_reported():
-    lines = Runs().add(ends=0.95).add(workers=2, ends=0.948).lines
-    assert sentences.describe_learning(lines) == [
-        "Every plan learns as much as one worker: the accuracy at the end is 94.8 % to 95.0 %."
+    runs = Runs().add(ends=0.95).add(workers=2, ends=0.948)
+    assert describe_learning(runs) == [
+        "Every plan learns as much as one process: the accuracy at the end is 94.8 % to 95.0 %."
     ]
 
 
 def test_learning_is_unknown_without_evaluation():
-    lines = Runs(scale="train_loss").add().lines
-    assert sentences.describe_learning(lines) == ["It is not known what was learned: no run was evaluated."]
+    runs = Runs(scale="train_loss").add()
+    assert describe_learning(runs) == [
+        "It is not known what was learned: the task has no test set, or was not evaluated."
+    ]
 
 
 def test_without_one_worker_there_is_no_comparison():
-    assert "no single worker to compare with" in sentences.describe_learning(Runs().add(workers=2).lines)[0]
+    assert "no single process to compare with" in describe_learning(Runs().add(workers=2))[0]
 
 
 @pytest.mark.parametrize(
@@ -96,7 +117,6 @@ def test_empty_study_has_no_sentences():
         sentences.describe_reliability,
         sentences.describe_failures,
         sentences.describe_learning,
-        sentences.describe_fastest,
         sentences.describe_anomalies,
     ):
         assert each(()) == []
@@ -114,30 +134,28 @@ def test_the_fastest_plan_is_compared_run_by_run_with_the_best_single_process():
         )
         for row in runs.rows
     ]
-    assert sentences.describe_fastest(runs.contenders) == [
-        "Fastest: synchronous with 2 workers, 1.60× [1.60 … 1.60] as fast as one process with 2 threads, "
-        "95.0 % accuracy."
+    assert describe_fastest(runs) == [
+        "Fastest: synchronous with 2 workers is 1.60× [1.60 … 1.60, 95 % over 3 pairs of runs] as fast as one process "
+        "with 2 threads. It trains on 20,000 samples a second, and ends with 95.0 % accuracy."
     ]
 
 
 def test_plans_without_a_clear_difference_are_a_tie():
-    (said,) = sentences.describe_fastest(Runs().add().add(workers=2, speed=1.02, spread=0.3).contenders)
-    assert said.startswith("synchronous with 2 workers and one process with 1 thread are equally fast: 1.1")
+    (said,) = describe_fastest(Runs().add().add(workers=2, speed=1.02, spread=0.3))
+    assert said.startswith("No clear gain: synchronous with 2 workers is 1.1")
     assert "Fastest" not in said
-    (once,) = sentences.describe_fastest(
-        Runs().add(runs=1, spread=0).add(workers=2, speed=1.02, spread=0, runs=1).contenders
-    )
-    assert "are equally fast: 1.02× in samples a second." in once
+    (once,) = describe_fastest(Runs().add(runs=1, spread=0).add(workers=2, speed=1.02, spread=0, runs=1))
+    assert once.startswith("No clear gain: synchronous with 2 workers is 1.02× as fast")
     runs = Runs().add().add(workers=2, speed=1.9).add("slice_update", 2, speed=1.9)
-    (two,) = sentences.describe_fastest(runs.contenders)
-    assert two.startswith("Fastest: ")
-    assert two.endswith("slice_update with 2 workers is as fast.")
+    (two,) = describe_fastest(runs)
+    assert two.startswith("Tied for fastest: synchronous with 2 workers ")
+    assert "The runs cannot tell it from slice_update with 2 workers." in two
 
 
 def test_worse_or_oversubscribed_plan_is_not_the_fastest():
     runs = Runs().add().add(workers=2, speed=1.5).add("slice_own_batch", 2, speed=1.9, ends=0.8).add(workers=4, speed=9)
-    (said,) = sentences.describe_fastest(runs.contenders)
-    assert said.startswith("Fastest: synchronous with 2 workers, 1.5")
+    (said,) = describe_fastest(runs)
+    assert said.startswith("Fastest among those that learn as much: synchronous with 2 workers is 1.5")
 
 
 def test_each_task_has_its_own_single_process():
@@ -145,9 +163,10 @@ def test_each_task_has_its_own_single_process():
     for batch, speed in ((100, 1.5), (400, 0.5)):
         task = {"batch_size": batch}
         runs.add(task=task, global_batch=batch).add(workers=2, speed=speed, task=task, global_batch=batch)
-    first, second = sentences.describe_fastest(runs.contenders)
-    assert first.startswith("Fastest: synchronous with 2 workers at batch 100, 1.5")
-    assert second.startswith("Nothing here is faster than one process with 1 thread at batch 400")
+    first, second = describe_fastest(runs)
+    assert first.startswith("Fastest: synchronous with 2 workers at batch 100 is 1.5")
+    assert second.startswith("No plan is faster: ")
+    assert "Stay with one process with 1 thread at batch 400" in second
 
 
 # -- learning less -----------------------------------------------------------------------------------------------------
@@ -164,9 +183,9 @@ def test_each_task_has_its_own_single_process():
     ],
 )
 def test_learning_less_depends_on_the_size_of_the_test_set(data, ends, less):
-    lines = Runs().add(ends=0.95, data=data).add(workers=2, ends=ends, data=data).lines
-    assert ("1 plan of 2 learns less" in sentences.describe_learning(lines)[0]) == less
-    assert any("learns less" in said for said in sentences.describe_anomalies(lines)) == less
+    runs = Runs().add(ends=0.95, data=data).add(workers=2, ends=ends, data=data)
+    assert ("1 plan of 2 learns less" in describe_learning(runs)[0]) == less
+    assert any("learns less" in said for said in analyze(runs).notes) == less
 
 
 def test_overly_wide_interval_is_omitted():
@@ -176,21 +195,22 @@ def test_overly_wide_interval_is_omitted():
 
 
 def test_one_plan_is_not_compared_with_itself():
-    assert sentences.describe_learning(Runs().add().lines) == ["The accuracy at the end is 95.0 %."]
+    assert describe_learning(Runs().add()) == ["The accuracy at the end is 95.0 %."]
 
 
 def test_plan_without_a_baseline_gets_no_learning_claim():
     runs = Runs().add().add(workers=2).add(workers=2, ends=0.2, task={"batch_size": 400}, global_batch=400)
-    assert sentences.describe_learning(runs.lines) == [
-        "The accuracy at the end is 20.0 % to 95.0 %; for 1 plan there is no single worker to compare with."
+    assert describe_learning(runs) == [
+        "The accuracy at the end is 20.0 % to 95.0 %; for 1 plan there is no single process to compare with."
     ]
 
 
 def test_headline_is_qualified_if_a_faster_plan_learns_less():
     runs = Runs().add().add(threads=2, speed=1.2).add("local", 2, speed=1.9, ends=0.5)
-    unbeaten = "Nothing here that learns as much is faster than one process with 2 threads"
-    assert sentences.describe_fastest(runs.contenders) == [f"{unbeaten}."]
-    assert sentences.describe_fastest(runs.add(workers=2, speed=0.5).contenders)[0].startswith(f"{unbeaten}: ")
+    assert describe_fastest(runs) == [
+        "Stay with one process with 2 threads: 1 plan of several workers learns less than one process."
+    ]
+    assert describe_fastest(runs.add(workers=2, speed=0.5))[0].startswith("No plan that learns as much is faster: ")
 
 
 def test_one_run_is_singular():
@@ -204,6 +224,6 @@ def test_one_run_is_singular():
 
 def test_the_seeds_of_a_plan_count_as_one_plan():
     runs = Runs().add(seeds=(0, 1)).add(workers=2, seeds=(0,), ends=0.5).add(workers=2, seeds=(1,), ends=0.7)
-    (sentence,) = sentences.describe_learning(runs.lines)
+    (sentence,) = describe_learning(runs)
     assert sentence.startswith("1 plan of 2 learns less")
     assert sentence.endswith("60.0 % accuracy against 95.0 %.")

@@ -55,9 +55,9 @@ def get_column(result, title):
 def test_headline_is_the_time_to_the_target_against_the_baseline(tmp_path):
     # The ratios are 4/1.1, 4 and 4.4; Student's t for three is 4.303, so the ends are 4 · 1.1^(∓4.303/√3).
     result = make_result(tmp_path, {BASELINE: 2.0, "gossip": [0.55, 0.5, 0.5 / 1.1]})
-    assert result.findings[0] == "Fastest: gossip reaches 95.0 % accuracy 4.0× [3.2 … 5.1] as fast as PyTorch."
+    assert result.analysis.brief[0] == "Fastest: gossip reaches 95.0 % accuracy 4.0× [3.2 … 5.1] as fast as PyTorch."
     assert get_column(result, "time")["gossip"] == "500 ms"
-    assert get_column(result, "speed-up")["pipeline"] == "2.0× [2.0 … 2.0]"
+    assert get_column(result, "speed-up")["pipeline"] == "2.0×"
     assert "--strategy gossip --workers 2" in result.analysis.command
 
 
@@ -96,7 +96,9 @@ def test_plan_with_fewer_runs_makes_no_headline(tmp_path):
 
 def test_baseline_that_misses_the_target_gives_no_speedup(tmp_path):
     result = make_result(tmp_path, {BASELINE: None})
-    assert result.findings[0] == f"No speed-up can be given: {BASELINE} did not reach 95.0 % accuracy in every run."
+    assert (
+        result.analysis.brief[0] == f"No speed-up can be given: {BASELINE} did not reach 95.0 % accuracy in every run."
+    )
     assert not result.analysis.command
 
 
@@ -108,7 +110,7 @@ def test_slower_plans_are_not_recommended(tmp_path):
 
 def test_disturbed_baseline_makes_no_headline(tmp_path):
     result = make_result(tmp_path, {BASELINE: 30.0}, change=lambda name, _: {"noisy": name == BASELINE})
-    assert result.findings[0] == "No speed-up can be given: other work on the machine disturbed the runs."
+    assert result.analysis.brief[0] == "No plan can be recommended: other work on the machine disturbed the runs."
     assert get_column(result, "speed-up")["gossip"] == "30.0× [disturbed]"
 
 

@@ -19,9 +19,9 @@ studies = Registry(
 analyses = Registry(
     "analysis",
     {
-        "general": "manyhands.research.studies.analysis.general:analyze",
-        "speedup": "manyhands.research.studies.analysis.speedup:analyze",
-        "compare": "manyhands.research.studies.analysis.compare:analyze",
+        "general": "manyhands.research.studies.analysis.presets:GENERAL",
+        "speedup": "manyhands.research.studies.analysis.presets:SPEEDUP",
+        "compare": "manyhands.research.studies.analysis.presets:COMPARE",
         "compression": "manyhands.research.literature.compression_study.report:analyze",
         "xin-ma": "manyhands.research.literature.xin_ma.report:analyze",
     },

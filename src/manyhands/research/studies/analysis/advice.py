@@ -1,19 +1,24 @@
-"""Plan recommendation: the plan that reaches a target soonest, if it is significantly faster than one process.
+"""Plan recommendation: the plan that reaches a target soonest, if it is significantly faster than the baseline.
 
+    baseline     the best single process, or the study's first plan
     target       the task's own target_accuracy; else what every run of one process had at its end, less one point
                  (with several batches: at the batch with which one process learns best)
     time         seconds of training until the target, interpolated between evaluations
-    gain         time of the best single process / time of the plan, run by run, with Student's 95 % interval, widened
-                 for the number of plans that could have been the fastest (`plan_stats.estimate_mean`)
+    gain         time of the baseline / time of the plan, run by run, with Student's 95 % interval; without a target,
+                 the ratio of samples per second
     it learns    its final accuracy is at least that of one process, or lower by no more than chance explains (at least
                  one point, `curves.compute_accuracy_margin`), or, with three seeds or more, not significantly lower; if
                  the task has a target: every run reached it
 
 The plan with the largest gain wins if its interval lies above 1. With three seeds or more this is an interval over the
 seeds' means; with fewer it is over runs, and each seed's own mean must lie above 1 too. If each plan ran once there is
-no interval, and the gain must exceed what noise makes of equal plans (`plan_stats.MAX_NOISE_RATIO`). Learning is judged
-by the task's own metric (`primary_metric`). A task without a test set is judged by samples per second; the advice then
-says that learning is unknown.
+no interval, and the gain must exceed what noise makes of equal plans (`plan_stats.MAX_NOISE_RATIO`). If the runs cannot
+tell several such plans apart, the first of those with the fewest workers wins. Learning is judged by the task's own
+metric (`primary_metric`).
+
+Against the best single process, only plans of several workers compete. Intervals are widened for their number
+(`plan_stats.estimate_mean`), and a gain that the cores cannot explain is doubtful. Against the first plan, all others
+compete, and may differ in their engine and so gain more. Each has its own interval, and those with most runs lead.
 
 A plan that uses more cores than there are is never advised, and nothing is advised from doubtful times (`plan_stats`).
 """
@@ -25,6 +30,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from manyhands._internal.reports.formatting import format_count
 from manyhands.research.studies.analysis import curves, plan_stats
 from manyhands.research.studies.analysis.curves import RELATIVE_LOSS_MARGIN, find_cost_to_target, get_last_finite_value
 from manyhands.research.studies.analysis.plan_stats import (
@@ -82,13 +88,14 @@ class LearningTarget:
 
 @dataclass(frozen=True)
 class PlanAssessment:
-    """One plan's time to the target metric and final metric, compared with the best single-process plan."""
+    """One plan's time to the target metric and final metric, compared with the baseline."""
 
     plan: PlanStats
     samples: Mapping[RunKey, float] = field(default_factory=dict)  # until the target, for the runs that reached it
     seconds: Mapping[RunKey, float] = field(default_factory=dict)
     final: Mapping[RunKey, float] = field(default_factory=dict)  # accuracy or loss at the end
     learns: LearningOutcome = "unknown"
+    single_final: float | None = None  # the mean final metric of the single process that learns best
     reached: bool = True  # whether every run reached the target, if there is one
     gain: PairedRatio | None = None  # in time to the target, or in samples/s without one; None: speeds do not compare
 
@@ -119,85 +126,111 @@ class PlanRecommendation:
     target: LearningTarget | None
     scale: MetricName | None
     judged: tuple[PlanAssessment, ...]
-    alone: PlanAssessment | None  # the best single process
-    fastest: PlanAssessment | None = None  # the largest gain among the plans of several workers that learn
-    use: PlanAssessment | None = None  # the advised plan: `fastest` or `alone`; None without either
+    baseline: PlanAssessment | None  # None if it has no time to compare with
+    first_plan: str | None  # see `recommend_plan`
+    fastest: PlanAssessment | None = None  # the winner among the baseline's rivals that learn
+    tied: tuple[PlanAssessment, ...] = ()  # other clear gains that the runs cannot tell from it
     objection: str = ""  # why the times allow no advice
     unranked: int = 0  # plans set aside because their runs were disturbed
 
+    @property
+    def against_first(self) -> bool:
+        """Whether the baseline is the study's first plan, instead of the best single process."""
+        return self.first_plan is not None
 
-def recommend_plan(plans: Sequence[PlanStats]) -> PlanRecommendation:
-    """Recommend the plan that reaches the target metric soonest, or one process if none is significantly faster.
+    @property
+    def use(self) -> PlanAssessment | None:
+        """The advised plan: `fastest` if it clearly beats the baseline or there is none, else the baseline."""
+        if self.objection or (self.against_first and self.baseline is None):
+            return None
+        if self.fastest is not None and (self.baseline is None or _is_clear_gain(self.fastest)):
+            return self.fastest
+        return self.baseline
 
-    The module docstring has the rules.
+
+def recommend_plan(
+    plans: Sequence[PlanStats], *, to_target: bool = True, first_plan: str | None = None
+) -> PlanRecommendation:
+    """Recommend the fastest plan, or the baseline if none is significantly faster; the module docstring has the rules.
+
+    - ``to_target``: compare times to a target if there is one, instead of samples per second
+    - ``first_plan``: the `Cell.plan_key` of the baseline; None for the best single process
     """
     scale = select_final_metric(row for plan in plans for row in plan.rows.values())
-    target = _choose_target(plans, scale)
-    finals = (plan.get_final_values(scale) for plan in plans if plan.alone)
-    singles = [final for final in finals if final and math.isfinite(sum(final.values()))]
-    baseline_finals = max(singles, key=lambda final: to_score(scale, statistics.fmean(final.values())), default={})
-    assessments = [_measure_to_target(plan, target, scale) for plan in plans]
-    assessments = [
-        replace(candidate, learns=_classify_learning(candidate, baseline_finals, target, scale))
-        for candidate in assessments
-    ]
-    if alone := min(_filter_eligible(assessments, alone=True), key=_cost_sort_key, default=None):
-        rivals = len(_filter_eligible(assessments, alone=False))
-        assessments = [replace(candidate, gain=_compute_gain(candidate, alone, rivals)) for candidate in assessments]
-        alone = min(_filter_eligible(assessments, alone=True), key=_cost_sort_key)
-    parallel = _filter_eligible(assessments, alone=False)
+    target = _choose_target(plans, scale) if to_target else None
+    judged = _assess_learning(plans, target, scale)
+    against_first = first_plan is not None
+
+    def is_rival(candidate: PlanAssessment) -> bool:
+        is_other = candidate.plan.key != first_plan if against_first else not candidate.plan.alone
+        return is_other and _is_eligible(candidate)
+
+    baseline = _choose_baseline(judged, first_plan)
+    if baseline is not None:
+        picked_from = 1 if against_first else sum(map(is_rival, judged))
+        judged = [replace(candidate, gain=_compute_gain(candidate, baseline, picked_from)) for candidate in judged]
+        baseline = _choose_baseline(judged, first_plan)
+    rivals = list(filter(is_rival, judged))
     fastest = max(
-        parallel, key=lambda candidate: (not _is_disturbed(candidate), _speed_sort_key(candidate)), default=None
+        rivals,
+        key=lambda j: (not _is_disturbed(j), len(j.plan.rows) if against_first else 0, _speed_sort_key(j)),
+        default=None,
     )
-    if objection := _find_objection(alone, fastest):
-        return PlanRecommendation(target, scale, tuple(assessments), alone, objection=objection)
-    unranked = sum(_is_disturbed(j) for j in (*parallel, *_filter_eligible(assessments, alone=True)) if j is not alone)
-    return PlanRecommendation(
-        target, scale, tuple(assessments), alone, fastest, _choose_plan(alone, fastest), unranked=unranked
-    )
+    advice = PlanRecommendation(target, scale, tuple(judged), baseline, first_plan)
+    if any(_is_disturbed(j) for j in (baseline, fastest) if j):
+        return replace(advice, objection=plan_stats.DISTURBED_TEXT)
+    if baseline and fastest and not against_first and _exceeds_cores(fastest, baseline):
+        cores = format_count(fastest.plan.cores, "core")
+        objection = f"a plan seems faster than {cores} can explain, so one process was probably slowed down"
+        return replace(advice, objection=objection)
+    tied = [j for j in rivals if j is fastest or _is_tie(fastest, j)] if fastest and _is_clear_gain(fastest) else []
+    fastest = min(tied, key=lambda j: j.plan.workers, default=fastest)
+    unranked = sum(_is_disturbed(j) for j in judged if _is_eligible(j))
+    return replace(advice, fastest=fastest, tied=tuple(j for j in tied if j is not fastest), unranked=unranked)
+
+
+def _choose_baseline(judged: Sequence[PlanAssessment], first_plan: str | None) -> PlanAssessment | None:
+    if first_plan is not None:
+        return next((j for j in judged if j.plan.key == first_plan and j.reached and not j.plan.oversubscribed), None)
+    singles = [j for j in judged if j.plan.alone and _is_eligible(j)]
+    return min(singles, key=lambda j: (j.plan.disturbed, _compute_cost_s(j)), default=None)
 
 
 def _is_disturbed(assessment: PlanAssessment) -> bool:
     return assessment.gain.disturbed if assessment.gain else assessment.plan.disturbed
 
 
-def _cost_sort_key(assessment: PlanAssessment) -> tuple[bool, float]:
-    return assessment.plan.disturbed, _compute_cost_s(assessment)
-
-
-def _find_objection(alone: PlanAssessment | None, fastest: PlanAssessment | None) -> str:
-    """Return why the measured times cannot support a recommendation, or an empty string.
-
-    Gains from a larger batch or from needing fewer samples may exceed the number of cores.
-    """
-    if any(_is_disturbed(assessment) for assessment in (alone, fastest) if assessment):
-        return plan_stats.DISTURBED_TEXT
-    if alone is None or fastest is None:
-        return ""
-    cores, batches = fastest.plan.cores, max(1.0, fastest.plan.batch / alone.plan.batch)
+def _exceeds_cores(fastest: PlanAssessment, alone: PlanAssessment) -> bool:
+    """Return whether a plan gains more than the cores, a larger batch and a need for fewer samples explain."""
+    explained = fastest.plan.cores * max(1.0, fastest.plan.batch / alone.plan.batch)
+    speed = fastest.plan.compute_speed_ratio(alone.plan)
     fewer = estimate_paired_ratio(alone.samples, fastest.samples)
-    by_steps = plan_stats.find_objection(fastest.plan.compute_speed_ratio(alone.plan), cores, batches)
-    return by_steps or plan_stats.find_objection(fastest.gain, cores, batches * (fewer.value if fewer else 1.0))
+    if speed is not None and speed.exceeds(explained):
+        return True
+    return fastest.gain is not None and fastest.gain.exceeds(explained * (fewer.value if fewer else 1.0))
 
 
-def _choose_plan(alone: PlanAssessment | None, fastest: PlanAssessment | None) -> PlanAssessment | None:
-    if alone is None or fastest is None:
-        return fastest or alone
-    gain = fastest.gain
+def _is_clear_gain(assessment: PlanAssessment) -> bool:
+    gain = assessment.gain
     if gain is None:
-        return alone
-    surely = (
-        gain.value >= MAX_NOISE_RATIO
-        if gain.low is None
-        else gain.is_significantly_above_one and gain.value > 1 + SPEED_TOLERANCE
-    )
-    return fastest if surely else alone
+        return False
+    if gain.low is None:
+        return gain.value >= MAX_NOISE_RATIO
+    return gain.is_significantly_above_one and gain.value > 1 + SPEED_TOLERANCE
 
 
-def _filter_eligible(assessments: Sequence[PlanAssessment], *, alone: bool) -> list[PlanAssessment]:
-    """Return the single-process (``alone``) or multi-worker plans that can be recommended."""
-    timed = [j for j in assessments if j.plan.alone == alone and not j.plan.oversubscribed and j.plan.step_s > 0]
-    return [j for j in timed if j.learns != "less" and j.reached]
+def _is_tie(best: PlanAssessment, other: PlanAssessment) -> bool:
+    """Return whether ``other`` is a clear gain too, whose times the runs cannot tell from those of ``best``."""
+    if not _is_clear_gain(other) or _is_disturbed(other) or len(other.plan.rows) < len(best.plan.rows):
+        return False
+    ratio = _compute_gain(best, other, 1)
+    return ratio is not None and (bool(ratio.contains(1.0)) or abs(ratio.value - 1) <= SPEED_TOLERANCE)
+
+
+def _is_eligible(assessment: PlanAssessment) -> bool:
+    """Return whether a plan can be recommended: it has a valid time, and learns."""
+    is_timed = not assessment.plan.oversubscribed and assessment.plan.step_s > 0
+    return is_timed and assessment.learns != "less" and assessment.reached
 
 
 # -- the target --------------------------------------------------------------------------------------------------------
@@ -239,6 +272,18 @@ def _measure_to_target(contender: PlanStats, target: LearningTarget | None, scal
 # -- what is learned ---------------------------------------------------------------------------------------------------
 
 
+def _assess_learning(
+    plans: Sequence[PlanStats], target: LearningTarget | None, scale: MetricName | None
+) -> list[PlanAssessment]:
+    """Return each plan's costs until the target, and how it ends compared with the single process that learns best."""
+    finals = (plan.get_final_values(scale) for plan in plans if plan.alone)
+    singles = [final for final in finals if final and math.isfinite(sum(final.values()))]
+    best = max(singles, key=lambda final: to_score(scale, statistics.fmean(final.values())), default={})
+    single_final = statistics.fmean(best.values()) if best else None
+    measured = [_measure_to_target(plan, target, scale) for plan in plans]
+    return [replace(j, learns=_classify_learning(j, best, target, scale), single_final=single_final) for j in measured]
+
+
 def _classify_learning(
     assessment: PlanAssessment,
     baseline_finals: Mapping[RunKey, float],
@@ -277,16 +322,16 @@ def _compute_cost_s(assessment: PlanAssessment) -> float:
 def _speed_sort_key(assessment: PlanAssessment) -> float:
     if assessment.gain is not None:
         return assessment.gain.value
-    # No gain: no single process reached the target.
+    # There is no gain without a baseline.
     return -_compute_cost_s(assessment) if assessment.seconds else assessment.plan.samples_per_s
 
 
-def _compute_gain(assessment: PlanAssessment, alone: PlanAssessment, rivals: int) -> PairedRatio | None:
+def _compute_gain(assessment: PlanAssessment, base: PlanAssessment, rivals: int) -> PairedRatio | None:
     if assessment.plan.oversubscribed or not assessment.reached:
         return None
-    if not alone.seconds:  # there is no target
-        return assessment.plan.compute_speed_ratio(alone.plan, plans=rivals)
-    return assessment.plan.compute_ratio_to(alone.plan, alone.seconds, assessment.seconds, plans=rivals)
+    if not base.seconds:  # there is no target
+        return assessment.plan.compute_speed_ratio(base.plan, plans=rivals)
+    return assessment.plan.compute_ratio_to(base.plan, base.seconds, assessment.seconds, plans=rivals)
 
 
 # -- the command -------------------------------------------------------------------------------------------------------

@@ -39,7 +39,6 @@ SPEED_TOLERANCE = 0.03
 #: Slowest over fastest median step of runs of one plan: on an ordinary machine it stays below this.
 MAX_NOISE_RATIO = 1.25
 DISTURBED_TEXT = "other work on the machine disturbed the runs"
-MEASURE_AGAIN_TEXT = "Measure again on a quiet machine (--again)."
 
 
 @dataclass(frozen=True)
@@ -52,6 +51,11 @@ class PlanStats:
     short: str = ""  # the same without the task, for charts of one task
     group: str = ""  # the name of its task, empty if the study has only one
     options: str = ""  # the end of ``short``: other fields in which plans differ, e.g. ", compress=int8"
+
+    @property
+    def key(self) -> str:
+        """What identifies the plan and its task among the cells of a study, whatever the seed."""
+        return self.lines[0].cell.plan_key
 
     @property
     def strategy(self) -> str:
@@ -271,6 +275,10 @@ class PairedRatio(Estimate):
         seeds_agree = len(self.seeds) >= MIN_SEEDS or all(mean > 1 for mean in self.seeds.values())
         return self.low is not None and self.low > 1 and seeds_agree
 
+    def exceeds(self, limit: float) -> bool:
+        """Return whether the ratio lies above ``limit`` by more than noise and the machine's changing speed explain."""
+        return self.value / self.drift[0] > limit * (1 + SPEED_TOLERANCE)
+
 
 def is_too_wide(estimate: Estimate) -> bool:
     """Return whether the interval of a positive estimate is too wide to be informative."""
@@ -337,44 +345,6 @@ def average_by_seed(values: Mapping[RunKey, float]) -> dict[int, float]:
     """Average a per-run measurement over the repeats of each seed."""
     seeds = group_pairs((seed, value) for (seed, _), value in values.items())
     return {seed: statistics.fmean(runs) for seed, runs in seeds.items()}
-
-
-# -- headlines ---------------------------------------------------------------------------------------------------------
-# Checks of whether measured speeds are reliable enough for a report's first sentence, advice or chart titles.
-#
-# They are not if they rest on runs that other work disturbed, or if a plan seems more times as fast as one process than
-# there are cores. If the machine's changing speed explains such a ratio, a headline gives a range that ends at the
-# cores. Tables and charts always keep the measured values.
-
-
-def find_objection(speed: PairedRatio | None, cores: int, explained: float = 1.0) -> str:
-    """Return why a measured speed-up is unreliable, or an empty string if it can be trusted.
-
-    ``explained`` is the factor of the ratio that does not come from additional cores, such as a larger batch.
-    """
-    if speed is None:
-        return ""
-    if speed.disturbed:
-        return DISTURBED_TEXT
-    if speed.value / speed.drift[0] > cores * explained * (1 + SPEED_TOLERANCE):
-        return (
-            f"a plan seems faster than {format_count(cores, 'core')} can explain, so one process was probably slowed "
-            "down"
-        )
-    return ""
-
-
-def format_speed_ratio(gain: PairedRatio, cores: int, *, interval: bool = True, remark: str = "") -> str:
-    """Format a reliable speed ratio with its interval, capping all values at the number of cores."""
-    if round(gain.value, 2) > cores:
-        return f"{gain.low:.2f} to {cores}×" if interval and gain.low and gain.low < cores else f"up to {cores}×"
-    ends = gain.format_range(lambda end: f"{min(end, cores):.2f}") if interval else ""
-    return f"{gain.value:.2f}×" + (f" [{ends}{remark}]" if ends else "")
-
-
-def describe_unranked(plans: int) -> str:
-    """Return a sentence counting the plans left unranked because of background load, or an empty string."""
-    return f" Not ranked, as other work disturbed the runs: {format_count(plans, 'plan')}." if plans else ""
 
 
 def choose_title(

@@ -1,26 +1,21 @@
-"""The sentences of a study's report: fastest plan, learning, bottleneck, reliability and failures."""
+"""The sentences of a study's report: learning, bottleneck, reliability, failures and surprises."""
 
 import math
-import statistics
 from collections.abc import Sequence
 
-from manyhands._internal.grouping import group_by, group_pairs
+from manyhands._internal.grouping import group_pairs
 from manyhands._internal.reports.formatting import format_count
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import StepParts
-from manyhands.research.studies.analysis import plan_stats
+from manyhands.research.studies.analysis.advice import PlanAssessment, PlanRecommendation
 from manyhands.research.studies.analysis.cell_summary import CellSummary
-from manyhands.research.studies.analysis.curves import get_test_set_size, is_no_worse
 from manyhands.research.studies.analysis.plan_stats import (
     MAX_NOISE_RATIO,
     SPEED_TOLERANCE,
-    PairedRatio,
     PlanStats,
-    group_by_task,
-    is_too_wide,
 )
 from manyhands.research.studies.analysis.primary_metric import (
-    ACCURACY,
+    MetricName,
     describe_metric_value,
     format_metric_name,
     format_metric_value,
@@ -37,39 +32,44 @@ SUPERLINEAR_EFFICIENCY = 1.1
 # -- sentences for the top of a report, at most one each ---------------------------------------------------------------
 
 
-def describe_fastest(contenders: Sequence[PlanStats]) -> list[str]:
-    """Describe each task's fastest multi-worker plan that learns as well, relative to the best single process."""
-    return [sentence for plans in group_by_task(contenders).values() for sentence in _describe_fastest_of_task(plans)]
-
-
-def describe_anomalies(lines: Sequence[CellSummary]) -> list[str]:
-    """Describe each cell that failed, or that is slower, faster or less accurate than expected."""
-    return [sentence for line in lines for sentence in _describe_cell_anomalies(line)]
-
-
-def describe_learning(lines: Sequence[CellSummary]) -> list[str]:
-    """Describe whether the plans learn as well as one worker."""
-    scale = next((line.scale for line in lines if line.scale), None)
+def describe_learning(comparisons: Sequence[PlanRecommendation]) -> list[str]:
+    """Describe whether the plans of all comparisons learn as much as one process, or else which learns least."""
+    scale = next((advice.scale for advice in comparisons if advice.scale), None)
     if scale is None:
-        return ["It is not known what was learned: no run was evaluated."] if any(x.measured for x in lines) else []
-    compared = list(
-        group_by(filter(_average_results, lines), lambda line: line.cell.plan_key).values()
-    )  # a line per seed
-    if less := [plan for plan in compared if _learns_less(*plan)]:
-        worst = max(less, key=lambda plan: _compute_shortfall(*plan))
-        return [
-            f"{format_count(len(less), 'plan')} of {len(compared)} learn{'s' if len(less) == 1 else ''} less than one "
-            f"worker, {worst[0].name} least: {_format_against_baseline(*worst)}."
-        ]
-    results = [line.result for line in lines if line.scale == scale and line.result is not None]
-    numbers = [result for result in results if not math.isnan(result)] or results
+        unknown = "It is not known what was learned: the task has no test set, or was not evaluated."
+        return [unknown] if any(advice.judged for advice in comparisons) else []
+    judged = [candidate for advice in comparisons if advice.scale == scale for candidate in advice.judged]
+    to_target = any(advice.target is not None and advice.target.from_task for advice in comparisons)
+    if less := [candidate for candidate in judged if candidate.learns == "less"]:
+        worst = min(less, key=lambda j: to_score(scale, (j.mean_final or 0.0) - (j.single_final or 0.0)))
+        verdict = describe_shortfall(len(less), to_target=to_target)
+        count = f"{format_count(len(less), 'plan')} of {len(judged)}"
+        return [f"{count} {verdict}; {worst.plan.name} learns least: {_format_final(worst, scale)}."]
+    finals = [candidate.mean_final for candidate in judged if candidate.mean_final is not None]
+    numbers = [final for final in finals if not math.isnan(final)] or finals
     low, high = (format_metric_value(pick(numbers), scale) for pick in (min, max))
     ends = f"{format_metric_name(scale)} at the end is " + (low if low == high else f"{low} to {high}")
-    if not compared:
-        return [f"The {ends}; there is no single worker to compare with."]
-    if others := len({line.cell.plan_key for line in lines if line.result is not None}) - len(compared):
-        return [f"The {ends}; for {format_count(others, 'plan')} there is no single worker to compare with."]
-    return [f"Every plan learns as much as one worker: the {ends}." if len(compared) > 1 else f"The {ends}."]
+    if unknown_plans := sum(candidate.learns == "unknown" for candidate in judged):
+        return [f"The {ends}; for {format_count(unknown_plans, 'plan')} there is no single process to compare with."]
+    if len(judged) == 1:
+        return [f"The {ends}."]
+    return [f"Every plan {'reaches the target' if to_target else 'learns as much as one process'}: the {ends}."]
+
+
+def describe_shortfall(plans: int, *, to_target: bool) -> str:
+    """Describe how plans fell short: they missed the target, or else learned less than one process."""
+    if to_target:
+        return "did not reach the target in every run"
+    return f"learn{'s' if plans == 1 else ''} less than one process"
+
+
+def _format_final(assessment: PlanAssessment, scale: MetricName) -> str:
+    if assessment.mean_final is None:
+        return "it was never evaluated"
+    text = describe_metric_value(assessment.mean_final, scale)
+    if assessment.single_final in (None, assessment.mean_final):
+        return text
+    return f"{text} against {format_metric_value(assessment.single_final or 0.0, scale)}"
 
 
 def describe_bottleneck(plan: PlanStats | None) -> list[str]:
@@ -169,63 +169,18 @@ def _shorten_reason(line: CellSummary) -> str:
 # -- in detail ---------------------------------------------------------------------------------------------------------
 
 
-def _describe_fastest_of_task(plans: Sequence[PlanStats]) -> list[str]:
-    eligible = [plan for plan in plans if not plan.oversubscribed and plan.speeds and not _learns_less(*plan.lines)]
-    singles, parallel = ([plan for plan in eligible if plan.alone == alone] for alone in (True, False))
-    if not singles or len(eligible) == 1:
-        return []
-    single = max(singles, key=lambda plan: (not plan.disturbed, plan.samples_per_s))
-    worse = any(_learns_less(*plan.lines) and plan.samples_per_s > single.samples_per_s for plan in plans)
-    unbeaten = f"Nothing here {'that learns as much ' if worse else ''}is faster than {single.name}"
-    if not parallel:
-        remark = plan_stats.describe_unranked(sum(plan.disturbed for plan in singles))
-        return [_explain_no_ranking(plan_stats.DISTURBED_TEXT) if single.disturbed else f"{unbeaten}.{remark}"]
-    gains = [(plan, gain) for plan in parallel if (gain := plan.compute_speed_ratio(single, plans=len(parallel)))]
-    if not gains:
-        return []
-    (best, gain), *others = sorted(gains, key=lambda pair: (pair[1].disturbed, -pair[1].value))
-    if objection := plan_stats.find_objection(gain, best.cores):
-        return [_explain_no_ranking(objection)]
-    ranked = [plan for plan, other in others if not other.disturbed]
-    aside = len(others) - len(ranked) + sum(plan.disturbed for plan in singles if plan is not single)
-    return [_describe_ranking(best, single, gain, ranked, unbeaten) + plan_stats.describe_unranked(aside)]
-
-
-def _explain_no_ranking(objection: str) -> str:
-    return f"These runs do not show which plan is fastest: {objection}. {plan_stats.MEASURE_AGAIN_TEXT}"
-
-
-def _describe_ranking(
-    best: PlanStats, single: PlanStats, gain: PairedRatio, others: Sequence[PlanStats], unbeaten: str
-) -> str:
-    """Compare the fastest parallel plan with one process in a sentence, which ``unbeaten`` opens if the latter wins."""
-    times = plan_stats.format_speed_ratio(gain, best.cores, interval=not is_too_wide(gain))
-    if is_too_wide(gain) or (_is_tie(gain) and max(*gain.drift, gain.value, 1 / gain.value) > MAX_NOISE_RATIO):
-        why = "the machine's speed varied" if max(gain.drift) > 1 else f"its {gain.over} differ"
-        text = f"{best.name} trains on {times} as many samples a second as {single.name}"
-        return f"{text}, but {why} too much to be sure; more repeats (--repeats) would help."
-    if _is_tie(gain):
-        return f"{best.name} and {single.name} are equally fast: {times} in samples a second."
-    if gain.value < 1:
-        return f"{unbeaten}: {best.name} is {times} as fast."
-    text = f"Fastest: {best.name}, {times} as fast as {single.name}"
-    if scale := best.lines[0].scale:
-        text += f", {describe_metric_value(statistics.fmean(best.get_final_values(scale).values()), scale)}"
-    same = [
-        plan.name
-        for plan in others
-        if (other_gain := best.compute_speed_ratio(plan)) is not None and _is_tie(other_gain)
+def describe_weak_learners(advice: PlanRecommendation) -> list[str]:
+    """Describe each plan that learns less than one process."""
+    return [
+        f"{candidate.plan.name} learns less: {_format_final(candidate, advice.scale)} of one process."
+        for candidate in advice.judged
+        if advice.scale is not None and candidate.learns == "less"
     ]
-    if same:
-        text += f"; {same[0] if len(same) == 1 else format_count(len(same), 'other plan')} "
-        text += "is as fast" if len(same) == 1 else "are as fast"
-    return f"{text}."
 
 
-def _is_tie(gain: PairedRatio) -> bool:
-    """Return whether a speed-up is insignificant: its confidence interval contains 1 or, lacking one, it is near 1."""
-    within = gain.contains(1.0)
-    return abs(gain.value - 1) <= SPEED_TOLERANCE if within is None else within
+def describe_anomalies(lines: Sequence[CellSummary]) -> list[str]:
+    """Describe each cell that failed, or that is slower or faster than expected."""
+    return [sentence for line in lines for sentence in _describe_cell_anomalies(line)]
 
 
 def _describe_cell_anomalies(line: CellSummary) -> list[str]:
@@ -235,8 +190,6 @@ def _describe_cell_anomalies(line: CellSummary) -> list[str]:
     elif line.failures:
         runs = line.failures + line.repeats
         sentences.append(f"{line.name} failed in {line.failures} of {format_count(runs, 'run')}: {line.reason}")
-    if _learns_less(line):
-        sentences.append(f"{line.name} learns less: {_format_against_baseline(line)} of one worker.")
     if line.base is None or line.speed_up is None or line.efficiency is None or line.cores_used == 1:
         return sentences
     if any(2 * x.noisy >= x.repeats for x in (line, line.base)):
@@ -287,36 +240,6 @@ def _computes_whole_batch(line: CellSummary) -> bool:
         return parse_strategy(line.cell.make()[1].strategy).uses_whole_batch
     except BadInput:
         return False
-
-
-def _average_results(*lines: CellSummary) -> tuple[float, float] | None:
-    """Return the mean final metric of the cells and of their baselines, over the pairs that are comparable."""
-    pairs = [
-        (line.result, base.result)
-        for line in lines
-        if line.result is not None and (base := line.base) and base.result is not None
-        if line.scale == base.scale and not math.isnan(base.result)
-    ]
-    if not pairs:
-        return None
-    return statistics.fmean(own for own, _ in pairs), statistics.fmean(base for _, base in pairs)
-
-
-def _compute_shortfall(*lines: CellSummary) -> float:
-    own, base = _average_results(*lines) or (0.0, 0.0)
-    return -to_score(lines[0].scale, own - base)
-
-
-def _format_against_baseline(*lines: CellSummary) -> str:
-    own, base = _average_results(*lines) or (0.0, 0.0)
-    scale = lines[0].scale or ACCURACY
-    return f"{describe_metric_value(own, scale)} against {format_metric_value(base, scale)}"
-
-
-def _learns_less(*lines: CellSummary) -> bool:
-    """Return whether the cells' mean final metric is worse than their baselines' by more than chance."""
-    results = _average_results(*lines)
-    return results is not None and not is_no_worse(*results, lines[0].scale or ACCURACY, get_test_set_size(lines[0]))
 
 
 def _compute_repeat_spread(line: CellSummary) -> float:

@@ -1,49 +1,12 @@
-"""The general report of a study: the fastest plan, surprises, scaling laws, and charts of speed and learning."""
+"""Fits the scaling laws to each series of plans that differ only in their number of workers."""
 
 from collections.abc import Sequence
 
 from manyhands._internal.grouping import group_by, group_pairs, make_key_without
-from manyhands._internal.reports.document import Analysis
 from manyhands.research.studies import fits
-from manyhands.research.studies.analysis import charts, sentences
-from manyhands.research.studies.analysis.cell_summary import CellSummary
-from manyhands.research.studies.analysis.plan_stats import PlanStats, collect_plan_stats
-from manyhands.research.studies.grid import BATCH_PER_WORKER, Study
-from manyhands.research.studies.runner import simulated_cells
-from manyhands.research.studies.store import Row
-
-
-def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> Analysis:
-    """Analyze a study of any kind."""
-    trained = [line for line in lines if line.cell.measure == "train"]
-    plans = collect_plan_stats(trained, rows)
-    fastest = sentences.describe_fastest(plans)
-    parallel = [plan for plan in plans if not plan.alone and not plan.oversubscribed]
-    summary = [
-        *fastest[:1],
-        *sentences.describe_learning(trained),
-        *sentences.describe_bottleneck(max(parallel, key=lambda plan: plan.samples_per_s, default=None)),
-        *sentences.describe_reliability(trained),
-        *sentences.describe_failures(trained),
-    ]
-    all_charts = (
-        *charts.plot_speed_up(plans),
-        *simulated_cells.plot_simulated_speed_ups(lines),
-        *charts.plot_final_metric(plans),
-        *charts.plot_step_breakdown(plans),
-        *charts.plot_throughput(plans),
-        *charts.plot_metric_by_samples(plans),
-        *charts.plot_metric_by_time(plans),
-        *charts.plot_metric_by_batch(plans),
-        *charts.plot_bytes_sent(plans),
-    )
-    notes = (
-        *fastest[1:],
-        *sentences.describe_anomalies(trained),
-        *describe_scaling_laws(plans),
-        *simulated_cells.describe_simulations(lines),
-    )
-    return Analysis(tuple(summary[:5]), all_charts, notes=notes)
+from manyhands.research.studies.analysis import charts
+from manyhands.research.studies.analysis.plan_stats import PlanStats
+from manyhands.research.studies.grid import BATCH_PER_WORKER
 
 
 def describe_scaling_laws(plans: Sequence[PlanStats]) -> list[str]:
