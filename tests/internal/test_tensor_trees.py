@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import torch
 from torch import nn
 
-from manyhands._internal.tensor_trees import list_output_tensors, list_tensors
+from manyhands._internal.tensor_trees import list_output_tensors, list_tensors, map_leaves, map_plain
 
 A, B, C = torch.arange(3).unbind()
 
@@ -38,3 +38,20 @@ def test_objects_in_a_circle_are_listed():
     output = SimpleNamespace(value=A)
     output.parent = output
     assert set(list_output_tensors(output)) == {A}
+
+
+def test_map_leaves_keeps_named_tuples_and_turns_mappings_into_dicts():
+    pair = collections.namedtuple("pair", "a b")
+    mapped = map_leaves(abs, [pair(-1, (-2,)), collections.UserDict(c=-3)])
+    assert mapped == [(1, (2,)), {"c": 3}]
+    assert list(map(type, mapped)) == [pair, dict]
+
+
+def test_map_plain_opens_only_plain_containers_down_to_its_depth():
+    other = collections.OrderedDict(a=-1)
+    assert map_plain(abs, int, [-1, -2.0, {"b": (-3,)}, other]) == [1, -2.0, {"b": (3,)}, other]
+    circle = [-1]
+    circle.append(circle)
+    mapped = map_plain(abs, int, circle, depth=1)
+    assert mapped[0] == 1
+    assert mapped[1] is circle

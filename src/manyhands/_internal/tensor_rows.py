@@ -16,6 +16,7 @@ from torch.utils.data import Subset, TensorDataset, default_collate, get_worker_
 
 from manyhands._internal.registry import import_object
 from manyhands._internal.shortcuts import is_enabled
+from manyhands._internal.tensor_trees import map_plain
 from manyhands._internal.torch_compat.loaders import DEFAULT_COLLATIONS, has_default_collation
 from manyhands._internal.torch_compat.tensors import storage_id
 from manyhands.errors import BadInput
@@ -164,7 +165,7 @@ def _is_plain(x: Any) -> bool:
 def pack_small_tensors(batch: Any) -> Any:
     """Return what arrives like ``batch``. Only plain lists, tuples and dicts are opened, and anything else stays."""
     leaves: list[Any] = []
-    _map(leaves.append, batch, depth=4)
+    map_plain(leaves.append, object, batch, depth=4)
     if not all(type(x) in (Tensor, int, float, bool, str, type(None)) for x in leaves):  # it may share their memory
         return batch
     tensors = [x for x in leaves if type(x) is Tensor]
@@ -176,15 +177,7 @@ def pack_small_tensors(batch: Any) -> Any:
     for x in sorted(filter(_is_private, tensors), key=lambda x: x.nbytes):
         if (size_B := size_B + x.nbytes) <= MAX_INLINE_B:
             packed[id(x)] = _PackedTensor(x)
-    return _map(lambda x: packed.get(id(x), x), batch, depth=4) if packed else batch
-
-
-def _map(function: Any, x: Any, depth: int) -> Any:
-    if depth and type(x) in (list, tuple):
-        return type(x)([_map(function, item, depth - 1) for item in x])
-    if depth and type(x) is dict:
-        return {key: _map(function, item, depth - 1) for key, item in x.items()}
-    return function(x)
+    return map_plain(lambda x: packed.get(id(x), x), Tensor, batch, depth=4) if packed else batch
 
 
 def _is_private(x: Tensor) -> bool:

@@ -1,7 +1,11 @@
-"""Lists the tensors in a structure, and tells which classes of tensors behave as torch's own do."""
+"""Lists and maps the tensors in a structure, and tells which classes of tensors behave as torch's own do.
+
+These run in every step or for every operator, where torch's pytree would take several times as long.
+"""
 
 import dataclasses
 import functools
+import math
 from collections.abc import Callable, Mapping
 from types import EllipsisType, NoneType
 from typing import Any
@@ -60,6 +64,30 @@ def list_output_tensors(output: Any, depth: int = MAX_DEPTH) -> list[Tensor]:
     else:
         items = list(getattr(output, "__dict__", {}).values())
     return [x for item in items for x in list_output_tensors(item, depth - 1)]
+
+
+def map_leaves(function: Callable[[Any], Any], tree: Any) -> Any:
+    """Apply ``function`` to all that nested lists, tuples and mappings hold. Every mapping becomes a dict."""
+    if isinstance(tree, Tensor):
+        return function(tree)
+    if isinstance(tree, Mapping):
+        return {key: map_leaves(function, item) for key, item in tree.items()}
+    if isinstance(tree, tuple | list):
+        items = [map_leaves(function, item) for item in tree]
+        return type(tree)(*items) if hasattr(tree, "_fields") else type(tree)(items)
+    return function(tree)
+
+
+def map_plain(function: Callable[[Any], Any], kind: type, tree: Any, depth: float = math.inf) -> Any:
+    """Apply ``function`` to the instances of ``kind`` in plain lists, tuples and dicts, at most ``depth`` levels down.
+
+    Other containers are leaves, so that a stranger's objects keep their class.
+    """
+    if depth and type(tree) in (list, tuple):
+        return type(tree)([map_plain(function, kind, item, depth - 1) for item in tree])
+    if depth and type(tree) is dict:
+        return {key: map_plain(function, kind, item, depth - 1) for key, item in tree.items()}
+    return function(tree) if isinstance(tree, kind) else tree
 
 
 @_remember

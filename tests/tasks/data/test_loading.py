@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
+from manyhands._internal.tensor_trees import map_leaves
 from manyhands.errors import BadInput, UnknownName
 from manyhands.tasks.data import Arrays, Dataset, Splits, load
-from manyhands.tasks.data.dataset import CollatedDataset, map_tensors
+from manyhands.tasks.data.dataset import CollatedDataset
 from manyhands.tasks.data.loading import as_dataset
 
 HERE = "tests.tasks.data.test_loading"
@@ -180,7 +181,7 @@ def test_rows_are_the_items_stacked_for_every_pytree(tree: tuple[Any, Any], numb
     held = Arrays(*tree)
     rows = held.rows(torch.tensor(numbers, dtype=torch.int64))
     for part in (0, 1):
-        stacked = map_tensors(lambda t: torch.stack([t[i] for i in numbers]) if numbers else t[:0], tree[part])
+        stacked = map_leaves(lambda t: torch.stack([t[i] for i in numbers]) if numbers else t[:0], tree[part])
         assert str(rows[part]) == str(stacked)
 
 

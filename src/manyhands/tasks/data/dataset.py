@@ -13,7 +13,7 @@ from typing import Any, Protocol, runtime_checkable
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
-from manyhands._internal.tensor_trees import list_tensors
+from manyhands._internal.tensor_trees import list_tensors, map_leaves
 from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.errors import BadInput
 from manyhands.tasks.data.loaders.open_handles import copy_dataset, get_read_lock
@@ -46,20 +46,13 @@ def has_rows(data: Any) -> bool:
     return True
 
 
-def map_tensors(function: Callable[[Tensor], object], tree: Any) -> Any:
-    """Apply ``function`` to each tensor of a pytree; anything else in it raises `BadInput`."""
-    if isinstance(tree, Tensor):
-        return function(tree)
-    if isinstance(tree, Mapping):
-        return {k: map_tensors(function, v) for k, v in tree.items()}
-    if isinstance(tree, tuple) and hasattr(tree, "_fields"):
-        return type(tree)(*(map_tensors(function, v) for v in tree))
-    if isinstance(tree, tuple | list):
-        return type(tree)(map_tensors(function, v) for v in tree)
-    raise BadInput(
-        f"a sample holds a {type(tree).__name__}; inputs and target must be tensors, or dicts, lists or "
-        "tuples of tensors."
-    )
+def _count_rows(x: Any) -> int | None:
+    if not isinstance(x, Tensor):
+        raise BadInput(
+            f"a sample holds a {type(x).__name__}; inputs and target must be tensors, or dicts, lists or "
+            "tuples of tensors."
+        )
+    return x.shape[0] if x.dim() else None
 
 
 def _to_host(x: Tensor) -> Tensor:
@@ -77,13 +70,13 @@ class Arrays:
 
     def __init__(self, inputs: Any, target: Any) -> None:
         lengths: list[int | None] = []
-        map_tensors(lambda t: lengths.append(t.shape[0] if t.dim() else None), (inputs, target))
+        map_leaves(lambda t: lengths.append(_count_rows(t)), (inputs, target))
         if not lengths or None in lengths or len(set(lengths)) != 1:
             raise BadInput(
                 f"inputs and target hold {', '.join(map(str, lengths)) or 'no'} samples; every tensor must have one "
                 "row for each sample."
             )
-        self.inputs, self.target = (map_tensors(_to_host, tree) for tree in (inputs, target))
+        self.inputs, self.target = (map_leaves(_to_host, tree) for tree in (inputs, target))
         self._length = int(lengths[0] or 0)
         self._is_tensor_pair = isinstance(inputs, Tensor) and isinstance(target, Tensor)
 
@@ -93,14 +86,14 @@ class Arrays:
     def __getitem__(self, index: int, /) -> tuple[Any, Any]:
         if not -len(self) <= index < len(self):
             raise IndexError(f"there is no sample {index}; the data set has {len(self)}")
-        return map_tensors(lambda t: t[index], self.inputs), map_tensors(lambda t: t[index], self.target)
+        return map_leaves(lambda t: t[index], self.inputs), map_leaves(lambda t: t[index], self.target)
 
     def rows(self, indices: Tensor) -> tuple[Any, Any]:
         """Return a copy of samples ``indices`` as one batch."""
         if self._is_tensor_pair:
             return self.inputs.index_select(0, indices), self.target.index_select(0, indices)
         take: Callable[[Tensor], Tensor] = lambda t: t.index_select(0, indices)  # noqa: E731
-        return map_tensors(take, self.inputs), map_tensors(take, self.target)
+        return map_leaves(take, self.inputs), map_leaves(take, self.target)
 
     @property
     def size_B(self) -> int:
@@ -111,7 +104,7 @@ class Arrays:
         """Return a copy of the data set on ``device``, where its `rows` takes indices and returns batches."""
         moved = copy.copy(self)
         for name in self._stored:
-            setattr(moved, name, map_tensors(lambda x: x.to(device), getattr(self, name)))
+            setattr(moved, name, map_leaves(lambda x: x.to(device), getattr(self, name)))
         return moved
 
 

@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 from manyhands._internal.factories import call_factory
 from manyhands._internal.grammar import parse_call
 from manyhands._internal.number_checks import IGNORED_LABEL
+from manyhands._internal.tensor_trees import map_leaves
 from manyhands.errors import BadInput, UnknownName
 from manyhands.tasks.data import datasets
 from manyhands.tasks.data.built_in import mnist
@@ -204,7 +205,7 @@ def as_dataset(source: Any, name: str = "given") -> Dataset:
             type(source).__name__,
         )
     if _is_input_target_pair(source):
-        source = Arrays(_as_tensors(source[0]), _as_tensors(source[1]))
+        source = Arrays(map_leaves(_as_tensor, source[0]), map_leaves(_as_tensor, source[1]))
     if _is_stream(source):
         return _from_stream(source, name)
     if isinstance(source, DataLoader):
@@ -283,16 +284,12 @@ def _is_dataset(source: Any) -> bool:
     return isinstance(source, DataLoader) or (hasattr(source, "__len__") and hasattr(source, "__getitem__"))
 
 
-def _as_tensors(tree: Any) -> Any:
-    """Convert NumPy arrays to tensors; float64 becomes torch's default dtype, as for Python's numbers."""
-    if isinstance(tree, np.ndarray):
-        tensor = torch.from_numpy(np.ascontiguousarray(tree))
-        return tensor.to(torch.get_default_dtype()) if tensor.dtype is torch.float64 else tensor
-    if isinstance(tree, Mapping):
-        return {k: _as_tensors(v) for k, v in tree.items()}
-    if isinstance(tree, tuple) and not hasattr(tree, "_fields"):
-        return tuple(_as_tensors(v) for v in tree)
-    return [_as_tensors(v) for v in tree] if isinstance(tree, list) else tree
+def _as_tensor(x: Any) -> Any:
+    """Convert a NumPy array to a tensor; float64 becomes torch's default dtype, as for Python's numbers."""
+    if not isinstance(x, np.ndarray):
+        return x
+    tensor = torch.from_numpy(np.ascontiguousarray(x))
+    return tensor.to(torch.get_default_dtype()) if tensor.dtype is torch.float64 else tensor
 
 
 def _get_sample_shape(dataset: Dataset) -> tuple[int, ...] | None:

@@ -24,7 +24,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner, get_module_name, get_owner
-from manyhands._internal.tensor_trees import list_output_tensors, list_tensors
+from manyhands._internal.tensor_trees import list_output_tensors, list_tensors, map_plain
 from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_dispatch_modes
 from manyhands._internal.torch_compat.modules import own_buffers, own_parameters
 from manyhands._internal.torch_compat.operators import (
@@ -145,17 +145,6 @@ def is_random_call(operator: Any, arguments: Mapping[str, Any]) -> bool:
     )
 
 
-def _map_leaves(function: Callable[[Any], Any], kind: type, value: Any) -> Any:
-    """Apply ``function`` to the instances of ``kind`` in plain containers; several times faster than a pytree."""
-    if isinstance(value, kind):
-        return function(value)
-    if type(value) in (list, tuple):
-        return type(value)(_map_leaves(function, kind, item) for item in value)
-    if type(value) is dict:
-        return {key: _map_leaves(function, kind, item) for key, item in value.items()}
-    return value
-
-
 def _get_memory(tensor: Tensor) -> object:
     return tensor.untyped_storage() if has_storage(tensor) else type(tensor)
 
@@ -227,17 +216,17 @@ class _HollowTensors:
         return result
 
     def _compute_shapes(self, operator: Any, args: Any, kwargs: Any) -> Any:
-        layouts = _map_leaves(_TensorLayout, Tensor, (args, kwargs))
+        layouts = map_plain(_TensorLayout, Tensor, (args, kwargs))
         key = operator, repr(layouts)
         if key not in self._results:
-            meta_args, meta_kwargs = _map_leaves(lambda x: x.allocate("meta"), _TensorLayout, layouts)
+            meta_args, meta_kwargs = map_plain(lambda x: x.allocate("meta"), _TensorLayout, layouts)
             meta_kwargs |= {"device": "meta"} if "device" in meta_kwargs else {}
             try:
-                self._results[key] = _map_leaves(_TensorLayout, Tensor, operator(*meta_args, **meta_kwargs))
+                self._results[key] = map_plain(_TensorLayout, Tensor, operator(*meta_args, **meta_kwargs))
             except RuntimeError:  # it needs values, as item() does; a real error is raised again
-                args, kwargs = _map_leaves(lambda x: torch.zeros_like(x) if x in self else x, Tensor, (args, kwargs))
+                args, kwargs = map_plain(lambda x: torch.zeros_like(x) if x in self else x, Tensor, (args, kwargs))
                 return operator(*args, **kwargs)
-        return _map_leaves(lambda x: x.allocate("cpu"), _TensorLayout, self._results[key])
+        return map_plain(lambda x: x.allocate("cpu"), _TensorLayout, self._results[key])
 
 
 class _OperatorTracer(EagerDispatchMode):
@@ -264,8 +253,8 @@ class _OperatorTracer(EagerDispatchMode):
             if not isinstance(module, torch.jit.ScriptModule):
                 table: Any = own_parameters(module)
                 table.update({name: parameters[id(p)] for name, p in table.items() if p is not None})
-                own_buffers(module).update(_map_leaves(self._hollow.replace, Tensor, dict(own_buffers(module))))
-        hollow: tuple[Any, ...] = _map_leaves(lambda x: self._hollow.replace(x.clone()), Tensor, arguments)
+                own_buffers(module).update(map_plain(self._hollow.replace, Tensor, dict(own_buffers(module))))
+        hollow: tuple[Any, ...] = map_plain(lambda x: self._hollow.replace(x.clone()), Tensor, arguments)
         for x in list_tensors(hollow):
             self._register(x, TensorOrigin.LEARNED if x.requires_grad else TensorOrigin.CONSTANT)
         return hollow
@@ -336,7 +325,7 @@ class _OperatorTracer(EagerDispatchMode):
         name, defaults = operator_name(func), argument_defaults(func)
         arguments = {**defaults, **dict(zip(defaults, args, strict=False)), **kwargs}
         inputs = [] if name.startswith("new_") else [self.look_up(x) for x in tensors]  # these read only the dtype
-        call = TracedCall(name, self.modules, _map_leaves(self.look_up, Tensor, arguments), inputs, operator=func)
+        call = TracedCall(name, self.modules, map_plain(self.look_up, Tensor, arguments), inputs, operator=func)
         call.is_random = is_random_call(func, arguments)
         call.site = find_model_site()
         result = self._hollow.run(func, args, kwargs, tensors)
