@@ -126,11 +126,6 @@ def _start_group(on: str, n: int, live: Any = None) -> WorkerGroup:
     return start_worker_group(on, n, threads=1, timeout_s=20.0, allocator="plain", live=live)
 
 
-def get_cached_worker_pids() -> set[int]:
-    """Return the process ids of all cached workers."""
-    return {pid for workers in _cached_groups.values() for pid in workers.pids}
-
-
 @atexit.register
 def close_cached_groups() -> None:
     """Stop all cached worker groups, concurrently because MPI takes seconds to exit."""

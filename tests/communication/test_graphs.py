@@ -17,9 +17,9 @@ from manyhands.communication.graphs import (
     find_graph_problem,
     is_connected,
     make_metropolis_weights,
-    spectral_gap,
 )
 from manyhands.errors import BadInput
+from tests.communication.spectra import spectral_gap
 
 ONE_WAY = ("random_directed",)
 DOUBLY = tuple(name for name in GRAPHS if name not in ONE_WAY)

@@ -28,6 +28,43 @@ EXACT = 1e-12
 BUILT_IN = [name for name in schedules if name != "written"]
 
 
+def in_flight_of_one_f_one_b(ranks: int, micro_batches: int) -> list[int]:
+    """Return the peak number of micro-batches that each rank holds, in closed form."""
+    return [min(ranks - k, micro_batches) for k in range(ranks)]
+
+
+def bubble_of_interleaved(ranks: int, micro_batches: int, chunks: int = 2) -> float:
+    """Return the fraction of time that ranks are idle under interleaved 1F1B, in closed form. Assumes equally fast
+    stages, and a number of micro-batches that is a multiple of the number of ranks.
+    """
+    return (ranks - 1) / (chunks * micro_batches + ranks - 1)
+
+
+def in_flight_of_interleaved(ranks: int, micro_batches: int, chunks: int = 2) -> list[int]:
+    """Return the peak number of (stage, micro-batch) pairs that each rank holds, in closed form."""
+    return [min(chunks * micro_batches, (chunks + 1) * ranks - 2 * r - 1) for r in range(ranks)]
+
+
+def bubble_of_zero_bubble(ranks: int, micro_batches: int, f: float = 1, i: float = 1, w: float = 1) -> float:
+    """Return the fraction of time that ranks are idle under ZB-H1, in closed form, from the costs of a forward (f), an
+    input gradient (i) and a weight gradient (w). Assumes equal stages, ``micro_batches`` ≥ ``ranks`` and w ≤ min(f,
+    i).
+    """
+    idle = (ranks - 1) * (f + i - w)
+    return idle / (micro_batches * (f + i + w) + idle)
+
+
+def in_flight_of_zero_bubble(ranks: int, micro_batches: int) -> list[int]:
+    """Return an upper bound on the micro-batches that each rank holds between forward and weight gradient."""
+    return [min(ranks, micro_batches)] * ranks
+
+
+def steady_state_staleness(ranks: int, stage: int, *, in_flight: int | None = None, vertical_sync: bool = False) -> int:
+    """Return how many updates behind the weights of a stage's forward are once the pipeline is full (closed form)."""
+    ahead = (ranks if in_flight is None else in_flight) - 1
+    return min(ranks - 1 if vertical_sync else ranks - 1 - stage, ahead)
+
+
 @pytest.mark.parametrize("name", BUILT_IN)
 @FEW_EXAMPLES
 @given(ranks=RANKS, micro_batches=MICRO_BATCHES)
@@ -72,9 +109,9 @@ def test_gpipe_and_1f1b_bubbles_match_the_closed_form(build, ranks, micro_batche
 def test_interleaving_divides_the_bubble(ranks, groups, chunks):
     order = interleaved.interleaved(ranks, groups * ranks, chunks=chunks)
     assert compute_bubble_fraction(order) == pytest.approx(
-        interleaved.bubble_fraction(ranks, groups * ranks, chunks), abs=EXACT
+        bubble_of_interleaved(ranks, groups * ranks, chunks), abs=EXACT
     )
-    assert count_peak_in_flight(order) == interleaved.max_in_flight(ranks, groups * ranks, chunks)
+    assert count_peak_in_flight(order) == in_flight_of_interleaved(ranks, groups * ranks, chunks)
 
 
 @FEW_EXAMPLES
@@ -83,7 +120,7 @@ def test_interleaving_bounds_hold_for_any_micro_batch_count(ranks, micro_batches
     order = interleaved.interleaved(ranks, micro_batches, chunks=chunks).validate()
     assert order.stages == ranks * chunks
     full = -(-micro_batches // ranks) * ranks
-    bounds = interleaved.max_in_flight(ranks, full, chunks)
+    bounds = in_flight_of_interleaved(ranks, full, chunks)
     assert all(held <= bound for held, bound in zip(count_peak_in_flight(order), bounds, strict=True))
 
 
@@ -96,7 +133,7 @@ def test_one_chunk_is_as_fast_as_1f1b():
 def test_zero_bubble_has_a_third_of_1f1b_idle_time(ranks, more):
     micro_batches = ranks + more
     order = zero_bubble.zero_bubble(ranks, micro_batches)
-    assert compute_bubble_fraction(order) == pytest.approx(zero_bubble.bubble_fraction(ranks, micro_batches), abs=EXACT)
+    assert compute_bubble_fraction(order) == pytest.approx(bubble_of_zero_bubble(ranks, micro_batches), abs=EXACT)
     plain = one_f_one_b.one_f_one_b(ranks, micro_batches)
     idle = [compute_makespan(s, MATMUL_COSTS) - 3 * micro_batches for s in (order, plain)]
     assert 3 * idle[0] == pytest.approx(idle[1], abs=EXACT)
@@ -107,9 +144,9 @@ def test_zero_bubble_has_a_third_of_1f1b_idle_time(ranks, more):
 def test_in_flight_bounds(ranks, micro_batches):
     assert count_peak_in_flight(gpipe.gpipe(ranks, micro_batches)) == [micro_batches] * ranks
     plain = one_f_one_b.one_f_one_b(ranks, micro_batches)
-    assert count_peak_in_flight(plain) == one_f_one_b.max_in_flight(ranks, micro_batches)
+    assert count_peak_in_flight(plain) == in_flight_of_one_f_one_b(ranks, micro_batches)
     assert [count_stage_peak_in_flight(plain, s) for s in range(ranks)] == count_peak_in_flight(plain)
-    bounds = zero_bubble.max_in_flight(ranks, micro_batches)
+    bounds = in_flight_of_zero_bubble(ranks, micro_batches)
     zero_bubble.zero_bubble(ranks, micro_batches).validate(bounds)
 
 
@@ -132,7 +169,7 @@ def test_schedule_prints_as_a_grid():
 def test_pipedream_staleness_is_the_number_of_later_stages(ranks, micro_batches):
     versions = pipedream.compute_weight_versions(pipedream.pipedream(ranks, micro_batches))
     for (stage, i), version in versions.items():
-        assert i - version == min(i, pipedream.steady_state_staleness(ranks, stage))
+        assert i - version == min(i, steady_state_staleness(ranks, stage))
 
 
 @FEW_EXAMPLES
@@ -141,9 +178,7 @@ def test_pipedream_versions_with_in_flight_and_vertical_sync(ranks, micro_batche
     d = data.draw(st.integers(1, ranks))
     order = pipedream.pipedream(ranks, micro_batches, in_flight=d).validate(d)
     for (stage, i), version in pipedream.compute_weight_versions(order, vertical_sync=vertical).items():
-        assert i - version == min(
-            i, pipedream.steady_state_staleness(ranks, stage, in_flight=d, vertical_sync=vertical)
-        )
+        assert i - version == min(i, steady_state_staleness(ranks, stage, in_flight=d, vertical_sync=vertical))
     for stage in range(ranks):
         by, outlived = pipedream.compute_stage_versions(order, stage, vertical_sync=vertical)
         for i, version in by.items():

@@ -6,12 +6,13 @@ Each is compared with the loop that its paper prints, over P models of torch's o
 import functools
 import itertools
 import math
+from collections.abc import Sequence
 
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from torch import nn
+from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 import manyhands as mh
@@ -19,7 +20,7 @@ from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss
 from manyhands.parallel.interfaces import PlanContext
 from manyhands.parallel.strategies.common.map_reduce import PartialSum, average_models, reduce_parts
 from manyhands.parallel.strategies.diloco import outer_step
-from manyhands.parallel.strategies.elastic import DEFAULT_BETA, apply_elastic_update, compute_max_stable_alpha
+from manyhands.parallel.strategies.elastic import DEFAULT_BETA, compute_max_stable_alpha, compute_pull
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.plan import parse_strategy
@@ -62,6 +63,12 @@ WAYS = (
     *("local(every=3)", "local(every=2, state='average')", "diloco(inner=2)"),
     *("elastic(every=2)", "elastic(every=2, mode='round_robin')"),
 )
+
+
+def apply_elastic_update(xs: Sequence[Tensor], centre: Tensor, alpha: float) -> tuple[list[Tensor], Tensor]:
+    """Return the workers' parameters and the center after one simultaneous elastic update, without gradients."""
+    pulls = [compute_pull(x, centre, alpha) for x in xs]
+    return [x - p for x, p in zip(xs, pulls, strict=True)], centre + sum(pulls)
 
 
 def mean_over(statistic, parts) -> torch.Tensor:

@@ -13,6 +13,7 @@ from manyhands.parallel.strategies.gossip import Gossip
 from manyhands.parallel.strategies.push_sum import PushSum, PushSumWorker
 from manyhands.testing import run_ranks
 from manyhands.training.plan import parse_strategy
+from tests.communication.spectra import spectral_gap
 from tests.matrices import halved
 from tests.parallel.strategies import jobs
 from tests.parallel.strategies.gossip_jobs import started
@@ -202,7 +203,7 @@ def test_without_gradients_all_tend_to_the_mean_and_the_mean_is_conserved(text, 
     if graphs.find_graph_problem(strategy.graph, size, strategy.degree) is not None:
         pytest.skip("there is no such graph")
     rounds = strategy.rounds(size)
-    gap = graphs.spectral_gap(rounds)
+    gap = spectral_gap(rounds)
     periods = 2 if gap > 1 - 1e-9 else math.ceil(math.log(1e-4) / math.log(1 - gap))
     results = run_ranks(standing, size, on="simulated", args=(text, periods * len(rounds) * strategy.every))
     z = torch.stack([r["seen"] for r in results])  # rank, step, element

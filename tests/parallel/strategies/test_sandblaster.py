@@ -2,11 +2,13 @@
 
 import contextlib
 import random
+from collections.abc import Sequence
 
 import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch import Tensor
 
 import manyhands as mh
 from manyhands.communication.communicator import Communicator
@@ -17,7 +19,6 @@ from manyhands.parallel.strategies.sandblaster import (
     WorkUnits,
     compute_coefficients,
     has_positive_curvature,
-    run_two_loop_recursion,
 )
 from manyhands.testing import run_ranks
 from manyhands.training.plan import parse_strategy
@@ -26,6 +27,22 @@ from tests.parallel.strategies import jobs
 from tests.parallel.strategies.jobs import problem
 
 SHARING = ("threads", "shared", "simulated")
+
+
+def run_two_loop_recursion(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
+    """Multiply a gradient by the L-BFGS inverse Hessian estimate, from (displacement, gradient change) pairs, oldest
+    first. This is the reference for `compute_coefficients`.
+    """
+    q, alphas = grad.clone(), []
+    for s, y in reversed(pairs):
+        alphas.append(s.dot(q) / y.dot(s))
+        q -= alphas[-1] * y
+    if pairs:
+        s, y = pairs[-1]
+        q *= s.dot(y) / y.dot(y)
+    for (s, y), alpha in zip(pairs, reversed(alphas), strict=True):
+        q += (alpha - y.dot(q) / y.dot(s)) * s
+    return q
 
 
 def vectors(k: int, n: int, seed: int) -> tuple[list[tuple[torch.Tensor, torch.Tensor]], torch.Tensor]:

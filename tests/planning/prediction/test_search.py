@@ -191,7 +191,9 @@ def test_ranked_by_predicted_epoch_with_ties_by_error_bars(times, error):
     assert epochs == sorted(times.values())
     assert result.looked_at == len(times)
     first = result.choice
-    assert list(result.ties) == [each for each in result.ranked[1:] if each.low_s <= first.high_s]
+    assert list(result.ties) == [
+        each for each in result.ranked[1:] if each.epoch_s * (1 - each.prediction.error) <= first.high_s
+    ]
 
 
 def test_equally_fast_plans_are_ordered_by_cores():

@@ -9,7 +9,7 @@ from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput
 from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
-from manyhands.research.literature.cannon import CannonGrid, cannon_traffic_B, compute_left_skew, compute_right_skew
+from manyhands.research.literature.cannon import CannonGrid, GridPosition, compute_left_skew, compute_right_skew
 from tests.parallel.partitions.schemes import (
     EXACT,
     assert_matches_whole,
@@ -20,6 +20,19 @@ from tests.parallel.partitions.schemes import (
 )
 
 grids = st.integers(1, 5).flatmap(lambda q: st.tuples(st.just(q), st.integers(0, q - 1), st.integers(0, q - 1)))
+
+
+def cannon_traffic_B(
+    sizes: tuple[int, int, int], place: GridPosition, q: int, itemsize: int, *, left: bool = False, right: bool = False
+) -> int:
+    """Return the bytes that a rank sends to multiply an m × k by a k × n matrix with Cannon's algorithm. ``left`` and
+    ``right`` mark transposed operands.
+    """
+    m, k, n = (-(-size // q) for size in sizes)
+    shifts = (q - 1) * (m * k + k * n)
+    skews = (compute_left_skew(*place, q, transposed=left).destination != place) * m * k
+    skews += (compute_right_skew(*place, q, transposed=right).destination != place) * k * n
+    return (shifts + skews) * itemsize
 
 
 @given(grid=grids, transposed=st.booleans())

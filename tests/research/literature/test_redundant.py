@@ -15,7 +15,7 @@ from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput, UnknownName
 from manyhands.parallel.interfaces import Block
 from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
-from manyhands.research.literature.redundant import dual_traffic_B, get_halo_ranges, halo_traffic_B
+from manyhands.research.literature.redundant import get_halo_ranges
 from tests.parallel.partitions.schemes import (
     assert_matches_whole,
     assert_trains_like_one_worker,
@@ -26,6 +26,24 @@ from tests.parallel.partitions.schemes import (
 )
 
 DUAL = "redundant(copies=dual)"
+
+
+def halo_traffic_B(count: int, rank: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
+    """Return the bytes that a rank sends forward and backward for a non-first layer with ``copies=halo``. ``count`` is
+    the layer's number of inputs.
+
+    With equal blocks each is (P−2)/P · rows · count elements. Forward is the mean over ranks of what a gather sends.
+    """
+    half = size // 2
+    whole = rows * count * itemsize
+    own = sum(hi - lo for lo, hi in get_halo_ranges(count, rank, size))
+    return (half - 1) * whole // half, rows * (count - own) * itemsize
+
+
+def dual_traffic_B(inputs: int, outputs: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
+    """Return the bytes that a rank sends forward and backward for a non-first layer with ``copies=dual``."""
+    sent = [(size - 1) * rows * count * itemsize // size for count in (inputs, outputs)]
+    return sent[0], sent[1]
 
 
 @given(half=st.integers(1, 5), count=st.integers(10, 40), parity=st.integers(0, 1))

@@ -1,6 +1,7 @@
 """The ring scheme: activations and partial sums rotate, and every rank keeps its rows of weights."""
 
 import copy
+from collections.abc import Sequence
 
 import pytest
 import torch
@@ -12,7 +13,7 @@ from manyhands.communication.topology import split_evenly
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput
 from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
-from manyhands.research.literature.rotate import get_block_owner, rotation_traffic_B
+from manyhands.research.literature.rotate import get_block_owner
 from tests.parallel.partitions.schemes import (
     assert_matches_whole,
     assert_trains_like_one_worker,
@@ -20,6 +21,18 @@ from tests.parallel.partitions.schemes import (
     make_samples,
     measure_traffic,
 )
+
+
+def rotation_traffic_B(widths: Sequence[int], rank: int, rows: int, itemsize: int) -> tuple[int, int, int]:
+    """Return the bytes that a rank sends around the ring for a layer's output, input gradient and weight gradient.
+    ``widths`` are the sizes of the ranks' input blocks.
+
+    ``rows`` is the number of samples. With equal blocks each is (P−1)/P · rows · inputs elements.
+    """
+    size = len(widths)
+    activations = sum(widths[get_block_owner(rank, shift, size)] for shift in range(size - 1))
+    sums = sum(widths) - widths[rank]  # the rank's own sum ends here and is not sent
+    return tuple(rows * itemsize * n for n in (activations, sums, activations))  # type: ignore[return-value]
 
 
 @given(size=st.integers(1, 9), rank=st.integers(0, 8))

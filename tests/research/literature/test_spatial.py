@@ -12,7 +12,7 @@ from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.parallel.partitions.tensor.planner import plan_tensor_partition
-from manyhands.research.literature.spatial import RowWindow, compute_tile_bounds, get_row_window, halo_traffic_B
+from manyhands.research.literature.spatial import RowWindow, compute_tile_bounds, get_row_window
 from manyhands.tasks.models.architectures.cnn import cnn
 from tests.matrices import halved
 from tests.parallel.partitions.schemes import (
@@ -28,6 +28,17 @@ windows = st.builds(
     st.integers(1, 3),
     st.integers(0, 2),
 )
+
+
+def halo_traffic_B(window: RowWindow, row: int, rank: int, size: int, itemsize: int) -> tuple[int, int]:
+    """Return the bytes of halo rows that a rank sends forward, and of their gradients, for a non-first layer.
+
+    ``row`` is the number of elements of one row of all images: width × channels × images.
+    """
+    upwards, downwards = rank > 0, rank < size - 1
+    forward = window.below * upwards + window.above * downwards
+    backward = window.above * upwards + window.below * downwards
+    return forward * row * itemsize, backward * row * itemsize
 
 
 @given(height=st.integers(4, 60), chain=st.lists(windows, min_size=1, max_size=4), size=st.integers(1, 4))

@@ -102,13 +102,12 @@ def test_bytes_of_a_sample_are_those_of_all_workers():
     assert line.sent_B_per_sample == 2600 * 2 / 100
 
 
-def test_step_time_and_speed_up_have_intervals():
+def test_speed_up_has_an_interval():
     rows = []
     for repeat, (one_s, two_s) in enumerate([(0.010, 0.006), (0.011, 0.005), (0.012, 0.008)], 1):
         rows += [(ONE, row(ONE, repeat, measurement(1, one_s))), (TWO, row(TWO, repeat, measurement(2, two_s)))]
     one, two = lines_of(*rows)
-    assert one.step_interval.value == one.step_s.median == 0.011
-    assert (one.step_interval.low, one.step_interval.high) == (0.010, 0.012)
+    assert one.step_s.median == 0.011
     assert two.speed_up_interval.value == two.speed_up == pytest.approx(10 / 6)
     assert two.speed_up_interval.low == pytest.approx(12 / 8)
     assert two.speed_up_interval.high == pytest.approx(11 / 5)
@@ -116,8 +115,8 @@ def test_step_time_and_speed_up_have_intervals():
 
 def test_one_repeat_has_no_interval():
     (line,) = lines_of((ONE, row(ONE)))
-    assert line.step_interval.value == 0.010
-    assert (line.step_interval.low, line.step_interval.high) == (None, None)
+    assert line.speed_up_interval.value == 1.0
+    assert (line.speed_up_interval.low, line.speed_up_interval.high) == (None, None)
 
 
 def test_bytes_moved_and_memory_are_medians_too():

@@ -4,11 +4,29 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch import Tensor
 
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands.errors import BadInput
 from manyhands.tasks.data import load
-from manyhands.tasks.data.built_in.sparse import compute_delta, compute_omega, compute_rho
+from manyhands.tasks.data.built_in.sparse import _find_distinct_pairs, _mask_first_occurrences, compute_delta
+
+
+def compute_omega(indices: Tensor) -> int:
+    """Compute HOGWILD!'s Ω: the largest number of distinct coordinates that any one sparse sample uses."""
+    return int(_mask_first_occurrences(indices.sort(dim=1).values).sum(dim=1).max())
+
+
+def compute_rho(indices: Tensor) -> float:
+    """Compute HOGWILD!'s ρ: the largest fraction of samples that share a coordinate with any one sample. This takes
+    about 20 µs per sample, and more on denser data.
+    """
+    samples, coordinates = _find_distinct_pairs(indices)
+    samples_by_coordinate = samples[coordinates.argsort(stable=True)].tensor_split(
+        coordinates.bincount().cumsum(0)[:-1].cpu()
+    )
+    conflicts = (torch.unique(torch.cat([samples_by_coordinate[v] for v in row])).numel() for row in indices.tolist())
+    return float(max(conflicts)) / len(indices)
 
 
 def count_sparsity(indices: torch.Tensor) -> tuple[int, float, float]:

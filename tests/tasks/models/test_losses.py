@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from manyhands.errors import BadInput
-from manyhands.tasks.models.losses import CrossEntropy, SquaredError, build, get_l2_coefficient, get_reduction
+from manyhands.tasks.models.losses import CrossEntropy, SquaredError, build, get_reduction
 
 HERE = "tests.tasks.models.test_losses"
 
@@ -96,12 +96,7 @@ def test_l2_is_stored_but_not_added_to_the_loss():
     outputs, target = a_batch(4)
     with_l2 = build("squared_error(l2=5)")
     assert torch.equal(with_l2(outputs, target)[0], SquaredError()(outputs, target)[0])
-    assert (
-        get_l2_coefficient(with_l2),
-        get_l2_coefficient(CrossEntropy()),
-        get_l2_coefficient(own_loss),
-        get_l2_coefficient(None),
-    ) == (5.0, 0.0, 0.0, 0.0)
+    assert (with_l2.l2, CrossEntropy().l2) == (5.0, 0.0)
 
 
 def test_every_loss_reports_its_reduction():

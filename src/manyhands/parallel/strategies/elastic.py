@@ -59,12 +59,6 @@ def compute_pull(x: Tensor, centre: Tensor, alpha: float) -> Tensor:
     return alpha * (x - centre)
 
 
-def apply_elastic_update(xs: Sequence[Tensor], centre: Tensor, alpha: float) -> tuple[list[Tensor], Tensor]:
-    """Return the workers' parameters and the center after one simultaneous elastic update, without gradients."""
-    pulls = [compute_pull(x, centre, alpha) for x in xs]
-    return [x - p for x, p in zip(xs, pulls, strict=True)], centre + sum(pulls)
-
-
 def compute_max_stable_alpha(lr: float, workers: int, *, together: bool) -> float:
     """Return the largest coupling strength α at which elastic averaging is stable on a quadratic of curvature 1, for 0
     ≤ ``lr`` < 2; see the module docstring.

@@ -246,7 +246,7 @@ class SandblasterWorker(Worker):
 #     from H = γ I,   γ = sᵀy / yᵀy of the newest pair (1 where there is none)
 #
 # s is a displacement θ_{t+1} − θ_t, y = ∇f(θ_{t+1}) − ∇f(θ_t), and g the gradient (Nocedal 1980; Nocedal & Wright 2006,
-# Numerical Optimization, algorithm 7.4 and equation 7.20). `run_two_loop_recursion` is that algorithm as printed.
+# Numerical Optimization, algorithm 7.4 and equation 7.20).
 # `compute_coefficients` is the same in terms of dot products alone (Chen, Wang & Zhou 2014, Large-scale L-BFGS using
 # MapReduce, NeurIPS): d is a linear combination of the pairs and g. So a worker that holds a slice of all of them
 # computes that slice of d, and only the products are exchanged.
@@ -259,22 +259,6 @@ def has_positive_curvature(sy: float, ss: float, yy: float) -> bool:
     its dot products.
     """
     return sy > MIN_COSINE * math.sqrt(ss * yy)
-
-
-def run_two_loop_recursion(grad: Tensor, pairs: Sequence[tuple[Tensor, Tensor]]) -> Tensor:
-    """Multiply a gradient by the L-BFGS inverse Hessian estimate, from (displacement, gradient change) pairs, oldest
-    first. This is the reference for `compute_coefficients`.
-    """
-    q, alphas = grad.clone(), []
-    for s, y in reversed(pairs):
-        alphas.append(s.dot(q) / y.dot(s))
-        q -= alphas[-1] * y
-    if pairs:
-        s, y = pairs[-1]
-        q *= s.dot(y) / y.dot(y)
-    for (s, y), alpha in zip(pairs, reversed(alphas), strict=True):
-        q += (alpha - y.dot(q) / y.dot(s)) * s
-    return q
 
 
 def compute_coefficients(products: Tensor) -> Tensor:

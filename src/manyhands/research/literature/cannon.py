@@ -21,7 +21,7 @@ Sizes that q does not divide are padded with zeros for the product only, so that
 Payload per rank:
 
 - each product: (q−1)(|L| + |R|) for the shifts, and |L| or |R| for the skew of each block that has to move, with |L|,
-  |R| the sizes of the padded blocks: `cannon_traffic_B`
+  |R| the sizes of the padded blocks
 - biases: 2(P−1)/P · outputs, as they are whole on all ranks and their gradients are summed over the grid
 - last layer: (P−1)/P · n to gather its outputs
 
@@ -80,19 +80,6 @@ def compute_right_skew(i: int, j: int, q: int, *, transposed: bool = False) -> B
     if transposed:
         return BlockRoute(((j - i) % q, i), (j, (i + j) % q))
     return BlockRoute(((i - j) % q, j), ((i + j) % q, j))
-
-
-def cannon_traffic_B(
-    sizes: tuple[int, int, int], place: GridPosition, q: int, itemsize: int, *, left: bool = False, right: bool = False
-) -> int:
-    """Return the bytes that a rank sends to multiply an m × k by a k × n matrix with Cannon's algorithm. ``left`` and
-    ``right`` mark transposed operands.
-    """
-    m, k, n = (-(-size // q) for size in sizes)
-    shifts = (q - 1) * (m * k + k * n)
-    skews = (compute_left_skew(*place, q, transposed=left).destination != place) * m * k
-    skews += (compute_right_skew(*place, q, transposed=right).destination != place) * k * n
-    return (shifts + skews) * itemsize
 
 
 class CannonGrid:

@@ -63,24 +63,6 @@ def get_halo_ranges(count: int, rank: int, size: int) -> Ranges:
     return blocks[rank], blocks[(rank + 1) % size]
 
 
-def halo_traffic_B(count: int, rank: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
-    """Return the bytes that a rank sends forward and backward for a non-first layer with ``copies=halo``. ``count`` is
-    the layer's number of inputs.
-
-    With equal blocks each is (P−2)/P · rows · count elements. Forward is the mean over ranks of what a gather sends.
-    """
-    half = size // 2
-    whole = rows * count * itemsize
-    own = sum(hi - lo for lo, hi in get_halo_ranges(count, rank, size))
-    return (half - 1) * whole // half, rows * (count - own) * itemsize
-
-
-def dual_traffic_B(inputs: int, outputs: int, size: int, rows: int, itemsize: int) -> tuple[int, int]:
-    """Return the bytes that a rank sends forward and backward for a non-first layer with ``copies=dual``."""
-    sent = [(size - 1) * rows * count * itemsize // size for count in (inputs, outputs)]
-    return sent[0], sent[1]
-
-
 def partition_redundant(model: nn.Module, group: Communicator, inputs: Any, copies: str = "halo") -> PartitionedModules:
     """Partition a perceptron with neurons (halo) or weights (dual) duplicated on two ranks, to save communication."""
     if copies not in COPY_MODES:

@@ -11,7 +11,7 @@ X. Zhang, M. McKenna, J. P. Mesirov & D. L. Waltz (1989), "An efficient implemen
 on the Connection Machine CM-2", Advances in Neural Information Processing Systems 2. Their other grid axis, on which
 copies of the network see other patterns, is the mesh's ``data``.
 
-Messages go only to the right neighbor, with P−1 block shifts per product: `rotation_traffic_B`. The samples are on
+Messages go only to the right neighbor, with P−1 block shifts per product. The samples are on
 every rank, so the first layer shifts nothing; the last layer's outputs are joined on all ranks, (P−1)/P · n elements.
 Guarantee: equal to the whole network, up to the order of summation. Weights, gradients and activations take 1/P of the
 memory.
@@ -38,18 +38,6 @@ from manyhands.parallel.partitions.tensor.sequence import get_perceptron_layers,
 def get_block_owner(rank: int, shift: int, size: int) -> int:
     """Return the rank whose block of activations a given rank holds after some right shifts around the ring."""
     return (rank - shift) % size
-
-
-def rotation_traffic_B(widths: Sequence[int], rank: int, rows: int, itemsize: int) -> tuple[int, int, int]:
-    """Return the bytes that a rank sends around the ring for a layer's output, input gradient and weight gradient.
-    ``widths`` are the sizes of the ranks' input blocks.
-
-    ``rows`` is the number of samples. With equal blocks each is (P−1)/P · rows · inputs elements.
-    """
-    size = len(widths)
-    activations = sum(widths[get_block_owner(rank, shift, size)] for shift in range(size - 1))
-    sums = sum(widths) - widths[rank]  # the rank's own sum ends here and is not sent
-    return tuple(rows * itemsize * n for n in (activations, sums, activations))  # type: ignore[return-value]
 
 
 def _shift_right(block: Tensor, width: int, group: Communicator) -> Tensor:

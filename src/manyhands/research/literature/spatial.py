@@ -14,7 +14,7 @@ A. Coates, B. Huval, T. Wang, D. J. Wu, A. Y. Ng & B. Catanzaro (2013), "Deep le
 Payload:
 
 - halo: (r − s) · W · C · n elements per layer, direction and border between two tiles, for n images of C channels and W
-  columns, which is 2 · halo · W · C · n at stride 1: `halo_traffic_B`. The images are on every rank, so the first layer
+  columns, which is 2 · halo · W · C · n at stride 1. The images are on every rank, so the first layer
   sends nothing
 - outputs: (P−1)/P · n elements to join those of the chain's last layer
 - weights: 2(P−1)/P · n elements per micro-batch to sum gradients over tiles, as weights are whole on all ranks
@@ -98,17 +98,6 @@ def compute_tile_bounds(height: int, windows: Sequence[RowWindow], size: int) ->
                 raise ValueError(f"a tile has {max(hi - lo, 0)} of {h} rows, and a neighbor needs {min_rows} of them")
         bounds_by_layer.insert(0, bounds)
     return bounds_by_layer
-
-
-def halo_traffic_B(window: RowWindow, row: int, rank: int, size: int, itemsize: int) -> tuple[int, int]:
-    """Return the bytes of halo rows that a rank sends forward, and of their gradients, for a non-first layer.
-
-    ``row`` is the number of elements of one row of all images: width × channels × images.
-    """
-    upwards, downwards = rank > 0, rank < size - 1
-    forward = window.below * upwards + window.above * downwards
-    backward = window.above * upwards + window.below * downwards
-    return forward * row * itemsize, backward * row * itemsize
 
 
 def _add_neighbor_rows(tile: Tensor, group: Communicator, above: int, below: int) -> Tensor:

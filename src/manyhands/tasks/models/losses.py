@@ -205,11 +205,6 @@ def get_reduction(loss: Loss | None) -> Reduction:
     return "sum" if getattr(loss, "reduction", "mean") == "sum" else "mean"
 
 
-def get_l2_coefficient(loss: Loss | None) -> float:
-    """Return the L2 coefficient λ of a loss; 0 if it has none."""
-    return float(getattr(loss, "l2", 0.0))
-
-
 # -- loss terms --------------------------------------------------------------------------------------------------------
 # Losses with several named terms: training minimizes their sum, and each term is reported.
 #

@@ -73,11 +73,6 @@ class Ranked:
         return self.samples_to_target / self.prediction.summary.samples_per_s
 
     @property
-    def low_s(self) -> float:
-        """The lower end of the error bar of `epoch_s`."""
-        return self.epoch_s * (1 - self.prediction.error)
-
-    @property
     def high_s(self) -> float:
         """The upper end of the error bar of `epoch_s`."""
         return self.epoch_s * (1 + self.prediction.error)

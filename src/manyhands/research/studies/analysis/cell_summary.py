@@ -13,8 +13,8 @@ Each repeat runs all cells in turn, so that two runs of one repeat are close in 
 either time on a machine whose speed drifts. A repeat that other work disturbed (`Row.noisy`) is left out of the ratios
 if two quiet ones remain.
 
-Step time and speed-up have a 95 % bootstrap interval over repeats (`manyhands.research.studies.fits`) from two repeats
-on. A cell that measures its update's noise has that instead of times.
+The speed-up has a 95 % bootstrap interval over repeats (`manyhands.research.studies.fits`) from two repeats on.
+A cell that measures its update's noise has that instead of times.
 
 A plan that uses more cores than there are is oversubscribed: its results are right, but say nothing about speed.
 """
@@ -30,7 +30,7 @@ from manyhands._internal.reports.formatting import format_count
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.parallel.interfaces import Measurement, Spread, StepParts
 from manyhands.research.studies.analysis.primary_metric import MetricName, get_final_value, select_final_metric
-from manyhands.research.studies.fits import CannotFit, Estimate, bootstrap, bootstrap_ratio
+from manyhands.research.studies.fits import CannotFit, Estimate, bootstrap_ratio
 from manyhands.research.studies.grid import BATCH_PER_WORKER, Cell
 from manyhands.research.studies.store import Row, Status
 
@@ -57,7 +57,6 @@ class CellSummary:
     disturbance: float | None = None  # the highest of the finished runs
     measured: Measurement | None = None  # the first repeat's, for what never varies: data, parameters, global batch
     step_s: Spread | None = None
-    step_interval: Estimate | None = None  # the median step with its 95 % interval
     medians_s: tuple[tuple[int, float], ...] = ()  # (repeat, median step)
     parts_s: StepParts | None = None
     accuracy: float | None = None
@@ -183,7 +182,6 @@ def _summarize_cell(cell: Cell, rows: list[Row]) -> CellSummary:
         result=_median(get_final_value(row, scale) for row in done) if scale else None,
         measured=runs[0],
         step_s=compute_field_medians([m.step_s for m in runs]),
-        step_interval=_estimate_or_none(bootstrap(m.step_s.median for m in runs)),
         medians_s=tuple((repeat, m.step_s.median) for repeat, m in measured),
         parts_s=compute_field_medians([m.step_parts_s for m in runs]),
         accuracy=_median(m.test_accuracy for m in runs),
@@ -207,12 +205,12 @@ def _with_speed_up(line: CellSummary, bases: Sequence[CellSummary]) -> CellSumma
         return line
     if line.cell.measure == "simulate":  # its costs are medians over the base's runs
         return dataclasses.replace(line, base=base, speed_up=(line.samples_per_s or 0) / (base.samples_per_s or 1))
-    ratio = _estimate_or_none(
-        bootstrap_ratio(
-            (_compute_throughput(line, own), _compute_throughput(base, its)) for own, its in pair_step_times(line, base)
-        )
+    ratio = bootstrap_ratio(
+        (_compute_throughput(line, own), _compute_throughput(base, its)) for own, its in pair_step_times(line, base)
     )
-    return dataclasses.replace(line, base=base, speed_up=ratio.value if ratio else None, speed_up_interval=ratio)
+    if isinstance(ratio, CannotFit):
+        return dataclasses.replace(line, base=base)
+    return dataclasses.replace(line, base=base, speed_up=ratio.value, speed_up_interval=ratio)
 
 
 def _find_baseline(line: CellSummary, bases: Sequence[CellSummary]) -> CellSummary | None:
@@ -279,7 +277,3 @@ def _compute_metric_medians(tables: Sequence[Mapping[str, float | None]]) -> dic
     """Return the median of each metric that appears in any of the tables."""
     medians = {name: _median(metrics.get(name) for metrics in tables) for metrics in tables for name in metrics}
     return {name: value for name, value in medians.items() if value is not None}
-
-
-def _estimate_or_none(estimate: Estimate | CannotFit) -> Estimate | None:
-    return estimate if isinstance(estimate, Estimate) else None

@@ -174,26 +174,9 @@ def _check_fraction(what: str, value: object) -> None:
 # If Ω, Δ and ρ are small, updates without locks rarely conflict. Always Δ ≤ ρ ≤ Ω·Δ.
 
 
-def compute_omega(indices: Tensor) -> int:
-    """Compute HOGWILD!'s Ω: the largest number of distinct coordinates that any one sparse sample uses."""
-    return int(_mask_first_occurrences(indices.sort(dim=1).values).sum(dim=1).max())
-
-
 def compute_delta(indices: Tensor) -> float:
     """Compute HOGWILD!'s Δ: the largest fraction of the sparse samples that use the same coordinate."""
     return int(_find_distinct_pairs(indices)[1].bincount().max()) / len(indices)
-
-
-def compute_rho(indices: Tensor) -> float:
-    """Compute HOGWILD!'s ρ: the largest fraction of samples that share a coordinate with any one sample. This takes
-    about 20 µs per sample, and more on denser data.
-    """
-    samples, coordinates = _find_distinct_pairs(indices)
-    samples_by_coordinate = samples[coordinates.argsort(stable=True)].tensor_split(
-        coordinates.bincount().cumsum(0)[:-1].cpu()
-    )
-    conflicts = (torch.unique(torch.cat([samples_by_coordinate[v] for v in row])).numel() for row in indices.tolist())
-    return float(max(conflicts)) / len(indices)
 
 
 def _find_distinct_pairs(indices: Tensor) -> tuple[Tensor, Tensor]:

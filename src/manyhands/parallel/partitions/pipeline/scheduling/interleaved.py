@@ -48,18 +48,6 @@ def _build_rank_actions(r: int, ranks: int, micro_batches: int, chunks: int) -> 
     return row
 
 
-def bubble_fraction(ranks: int, micro_batches: int, chunks: int = 2) -> float:
-    """Return the fraction of time that ranks are idle under interleaved 1F1B, in closed form. Assumes equally fast
-    stages, and a number of micro-batches that is a multiple of the number of ranks.
-    """
-    return (ranks - 1) / (chunks * micro_batches + ranks - 1)
-
-
-def max_in_flight(ranks: int, micro_batches: int, chunks: int = 2) -> list[int]:
-    """Return the peak number of (stage, micro-batch) pairs that each rank holds, in closed form."""
-    return [min(chunks * micro_batches, (chunks + 1) * ranks - 2 * r - 1) for r in range(ranks)]
-
-
 vars(interleaved)["paper"] = Reference(
     "D. Narayanan, M. Shoeybi, J. Casper, P. LeGresley, M. Patwary, V. Korthikanti, D. Vainbrand, P. Kashinkunti, "
     "J. Bernauer, B. Catanzaro, A. Phanishayee, M. Zaharia",

@@ -43,11 +43,6 @@ def build_1f1b_actions(stage: int, warmup: int, micro_batches: int) -> list[Pipe
     return row
 
 
-def max_in_flight(ranks: int, micro_batches: int) -> list[int]:
-    """Return the peak number of micro-batches that each rank holds, in closed form."""
-    return [min(ranks - k, micro_batches) for k in range(ranks)]
-
-
 vars(one_f_one_b)["paper"] = Reference(
     "D. Narayanan, A. Phanishayee, K. Shi, X. Chen, M. Zaharia",
     "Memory-efficient pipeline-parallel DNN training",

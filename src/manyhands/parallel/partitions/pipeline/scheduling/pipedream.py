@@ -73,12 +73,6 @@ def compute_stage_versions(schedule: PipelineSchedule, stage: int, *, vertical_s
     return StageVersions(version_of, {version_of[i]: i for updates, i in enumerate(order) if version_of[i] < updates})
 
 
-def steady_state_staleness(ranks: int, stage: int, *, in_flight: int | None = None, vertical_sync: bool = False) -> int:
-    """Return how many updates behind the weights of a stage's forward are once the pipeline is full (closed form)."""
-    ahead = (ranks if in_flight is None else in_flight) - 1
-    return min(ranks - 1 if vertical_sync else ranks - 1 - stage, ahead)
-
-
 PAPER = vars(pipedream)["paper"] = Reference(
     "D. Narayanan, A. Harlap, A. Phanishayee, V. Seshadri, N. R. Devanur, G. R. Ganger, P. B. Gibbons, M. Zaharia",
     "PipeDream: generalized pipeline parallelism for DNN training",

@@ -41,20 +41,6 @@ def _build_stage_actions(k: int, ranks: int, micro_batches: int) -> list[Pipelin
     return [*row, *(PipelineAction("W", k, i) for i in range(done, micro_batches))]
 
 
-def bubble_fraction(ranks: int, micro_batches: int, f: float = 1, i: float = 1, w: float = 1) -> float:
-    """Return the fraction of time that ranks are idle under ZB-H1, in closed form, from the costs of a forward (f), an
-    input gradient (i) and a weight gradient (w). Assumes equal stages, ``micro_batches`` ≥ ``ranks`` and w ≤ min(f,
-    i).
-    """
-    idle = (ranks - 1) * (f + i - w)
-    return idle / (micro_batches * (f + i + w) + idle)
-
-
-def max_in_flight(ranks: int, micro_batches: int) -> list[int]:
-    """Return an upper bound on the micro-batches that each rank holds between forward and weight gradient."""
-    return [min(ranks, micro_batches)] * ranks
-
-
 vars(zero_bubble)["paper"] = Reference(
     "P. Qi, X. Wan, G. Huang, M. Lin",
     "Zero bubble pipeline parallelism",
