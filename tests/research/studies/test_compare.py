@@ -140,7 +140,7 @@ def test_an_oversubscribed_plan_is_never_recommended_however_fast():
     assert "would need more cores than there are" in analysis.sentences[0]
     listed = analysis.tables[0].body[-1]
     assert "oversubscribed" in listed[-1]
-    assert [listed[analysis.tables[0].head.index(k)] for k in ("throughput", "time to target", "speed-up")] == ["–"] * 3
+    assert [listed[analysis.tables[0].head.index(k)] for k in ("speed-up", "time to target", "gain")] == ["–"] * 3
     shown = {
         p.x
         for c in analysis.charts

@@ -140,7 +140,8 @@ def _explain_missing_rival(advice: PlanRecommendation) -> str:
     rivals = [j for j in advice.judged if (j is not advice.baseline if advice.against_first else not j.plan.alone)]
     kind = "" if advice.against_first else "of several workers "
     if not rivals:
-        return f"no other plan {kind}was measured" if advice.judged else "none was measured"
+        missing = "other plan" if advice.against_first else "plan of several workers"
+        return f"no {missing} was measured" if advice.judged else "none was measured"
     timed = [candidate for candidate in rivals if not candidate.plan.oversubscribed]
     less = sum(candidate.learns == "less" for candidate in timed)
     missed = sum(not candidate.reached and candidate.learns != "less" for candidate in timed)

@@ -20,14 +20,15 @@ from manyhands.research.studies.analysis.primary_metric import format_metric_nam
 from manyhands.research.studies.fits import Estimate
 from manyhands.research.studies.report.page import describe_task
 
-#: The columns of each table. "metric" is replaced by the name of the task's metric.
-BRIEF_COLUMNS = ("plan", "workers", "engine", "metric", "time", "speed-up", "step, ms", "predicted")
+#: The columns of each table. "metric" is headed by the name of the task's metric. A brief table has only one ratio,
+#: the gain, and heads it "speed-up".
+BRIEF_COLUMNS = ("plan", "workers", "engine", "metric", "time", "gain", "step, ms", "predicted")
 FULL_COLUMNS = (
-    *("plan", "step, ms", "compute + communicate + wait + update + fetch, ms", "throughput", "samples to target"),
-    *("time to target", "speed-up", "sent/step", "memory", "metric", "remark"),
+    *("plan", "step, ms", "compute + communicate + wait + update + fetch, ms", "speed-up", "samples to target"),
+    *("time to target", "gain", "sent/step", "memory", "metric", "remark"),
 )
 _NOTES_BY_COLUMN = {
-    "throughput": "Throughput: samples a second over those of the baseline.",
+    "speed-up": "Speed-up: samples a second over those of the baseline.",
     "step, ms": "Step: the measured median.",
     "compute + communicate + wait + update + fetch, ms": "Parts of a step are means over worker 0's steps.",
     "predicted": "Predicted: the same step, predicted before the first run.",
@@ -44,11 +45,12 @@ def build_plan_table(advice: PlanRecommendation, lines: Sequence[CellSummary], *
     rows = [_format_cells(candidate, advice) for candidate in ordered]
     if not brief:
         rows += [{"plan": line.name, "remark": line.status} for line in lines if line.status != "done"]
-    head = tuple(format_metric_name(advice.scale) if column == "metric" else column for column in columns)
+    titles = {"metric": format_metric_name(advice.scale), "gain": "speed-up" if brief else "gain"}
+    head = tuple(titles.get(column, column) for column in columns)
     body = tuple(
         tuple(MISSING_VALUE if (text := row.get(column)) is None else text for column in columns) for row in rows
     )
-    notes = [_explain_comparison(advice), *filter(None, map(_NOTES_BY_COLUMN.get, columns))]
+    notes = [_explain_comparison(advice, titles["gain"]), *filter(None, map(_NOTES_BY_COLUMN.get, columns))]
     return AnalysisTable(_format_title(advice), head, body, " ".join(notes))
 
 
@@ -63,7 +65,7 @@ def _format_title(advice: PlanRecommendation) -> str:
     return f"{subject}: {', '.join(filter(None, facts))}"
 
 
-def _explain_comparison(advice: PlanRecommendation) -> str:
+def _explain_comparison(advice: PlanRecommendation, gain: str) -> str:
     if advice.baseline is None:
         baseline = "There is no baseline to compare with."
     elif advice.against_first:
@@ -73,15 +75,15 @@ def _explain_comparison(advice: PlanRecommendation) -> str:
         )
     else:
         baseline = (
-            f"The baseline is the best single process, {advice.baseline.plan.name}. The interval of a speed-up is "
+            f"The baseline is the best single process, {advice.baseline.plan.name}. The interval of a {gain} is "
             "widened, as the best of several plans was picked."
         )
     if advice.target is None:
-        ratio = "This task has no target, so speed-ups are in samples a second."
+        ratio = f"This task has no target, so the {gain} is in samples a second."
     else:
         ratio = (
             f"{advice.target.sentence} Time: seconds of training until the target, without start-up and evaluations; "
-            "the geometric mean over runs. Speed-up: the baseline's time over the plan's."
+            f"the geometric mean over runs. {gain.capitalize()}: the baseline's time over the plan's."
         )
     return (
         f"{baseline} {ratio} Ratios pair runs of one seed and round. In brackets: 95 % intervals by Student's t, over "
@@ -110,11 +112,11 @@ def _format_cells(assessment: PlanAssessment, advice: PlanRecommendation) -> dic
         "compute + communicate + wait + update + fetch, ms": " + ".join(
             map(format_ms, dataclasses.astuple(plan.parts_s))
         ),
-        "throughput": format_gain(advice, speed),
+        "speed-up": format_gain(advice, speed),
         "samples to target": samples if assessment.reached else "not reached",
         "time": no_time if time_s is None else format_seconds(time_s.value),
         "time to target": _format_estimate(time_s, format_seconds),
-        "speed-up": "baseline" if assessment is baseline else format_gain(advice, assessment.gain),
+        "gain": "baseline" if assessment is baseline else format_gain(advice, assessment.gain),
         "sent/step": format_bytes(plan.sent_B_per_step),
         "memory": format_bytes(plan.peak_memory_B),
         "metric": None if final is None else format_metric_value(final, advice.scale),

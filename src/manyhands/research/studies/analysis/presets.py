@@ -4,7 +4,7 @@ All rank the plans by the rules of `advice`, and describe learning, the bottlene
 """
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 from manyhands._internal.reports.document import Analysis, Chart
@@ -48,11 +48,13 @@ class AnalysisPreset:
     def __call__(self, study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> Analysis:
         trained = [line for line in lines if line.cell.measure == "train"]
         plans: Sequence[PlanStats] = collect_plan_stats(trained, rows)
-        first_plan = None
+        first_plan: str | None = None
         if self.against_first:
             labels, first_plan = get_plan_labels(study.cells()), study.cells()[0].plan_key
             plans = [_rename(plan, labels.get(plan.key)) for plan in plans]
-        groups = [plans] if self.to_target else list(group_by_task(plans).values()) or [plans]
+        groups: Iterable[Sequence[PlanStats]] = (
+            group_by_task(plans).values() if plans and not self.to_target else [plans]
+        )
         comparisons = [recommend_plan(group, to_target=self.to_target, first_plan=first_plan) for group in groups]
         advice = comparisons[0]
         choices = [" ".join(describe_choice(c)) for c in comparisons if self.to_target or len(c.judged) > 1]
@@ -157,7 +159,7 @@ def _describe_method(advice: PlanRecommendation) -> list[str]:
         and any(candidate.gain is not None and candidate.gain.low is not None for candidate in comparable)
     ):
         notes.append(
-            "The interval of the speed-up is Student's, over runs of the same seed and round, or over the means of "
+            "The interval of the gain is Student's, over runs of the same seed and round, or over the means of "
             f"three or more seeds. It is widened, as the plan was chosen as the fastest of {len(comparable)}."
         )
     return notes
