@@ -49,7 +49,7 @@ from dataclasses import dataclass
 import torch
 
 from manyhands._internal.registry import Reference
-from manyhands.communication.compression.compressor import NOTHING, Compressor, sum_cost
+from manyhands.communication.compression.compressor import ZERO_COST, Compressor, compute_all_reduce_cost
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class Rounded(Compressor):
         return 2 * layout.numel
 
     def cost(self, layout, size):
-        return sum_cost("sum", size, self.payload_B(layout)) if size > 1 else NOTHING
+        return compute_all_reduce_cost("sum", size, self.payload_B(layout)) if size > 1 else ZERO_COST
 
     def exchange(self, x, out, comm, state):
         payload = x.to(torch.float16)

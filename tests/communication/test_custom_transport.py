@@ -43,13 +43,13 @@ def test_non_transport_is_rejected_before_workers_start(name, message):
     ("body", "rule"),
     [
         ("pass", "how workers are started"),
-        ("start = Start.FORKED", r"define join\("),
-        ("start = Start.THREADS", r"define world\("),
+        ("start = StartMethod.FORKED", r"define join\("),
+        ("start = StartMethod.THREADS", r"define world\("),
     ],
 )
 def test_plan_rejects_a_transport_that_cannot_start_workers(tmp_path, monkeypatch, body, rule):
     name = f"unfinished_{len(body)}"
-    head = "from manyhands.communication.transport import Start, Transport"
+    head = "from manyhands.communication.transport import StartMethod, Transport"
     text = f"{head}\n\n\nclass Mine(Transport):\n    name = '{name}:Mine'\n    {body}\n"
     (tmp_path / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)

@@ -287,11 +287,11 @@ def test_steps_do_not_load_the_compiler():
 import sys, torch
 from manyhands._internal.torch_compat.compiler import adding_groups_without_compiler
 from manyhands._internal.torch_compat.compiler import is_compiler_loaded
-from manyhands.engine.patches.optimizer_step import native_update
+from manyhands.engine.patches.optimizer_step import use_native_update
 p = torch.ones(2, requires_grad=True)
 with adding_groups_without_compiler():
     optimizer = torch.optim.Adam([p])
-with native_update(optimizer) as update:
+with use_native_update(optimizer) as update:
     optimizer.zero_grad()
     p.sum().backward()
     optimizer.step()

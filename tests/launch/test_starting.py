@@ -9,13 +9,13 @@ import pytest
 from tests.waiting import wait_until
 
 EARLY = """
-from manyhands.launch import fork_server
+from manyhands.launch.groups import fork_server
 fork_server.start()
 print(fork_server.server._forkserver_pid)
 """
 OPTIMIZER = """
 import sys, torch
-from manyhands.tasks.models import optimizers
+from manyhands.tasks.optim import optimizers
 parameters = [torch.nn.Parameter(torch.ones(3))]
 made = optimizers.build("{}", parameters)
 assert "torch._dynamo" not in sys.modules, "loaded"
@@ -51,8 +51,8 @@ def test_deciding_whether_to_fork_does_not_import_torch():
     """So that the command line can start their server first, and both load torch at the same time."""
     code = """
 import sys
-from manyhands.communication import transport_named
-forked = [name for name in ("shared", "gloo", "nccl", "mpi") if transport_named(name).forked()]
+from manyhands.communication import get_transport
+forked = [name for name in ("shared", "gloo", "nccl", "mpi") if get_transport(name).uses_fork_server()]
 assert "torch" not in sys.modules
 print(*forked)
 """

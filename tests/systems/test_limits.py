@@ -138,8 +138,8 @@ def test_without_memfd_gloo_trains_and_shared_is_rejected(memfd_refused, caplog)
 
 
 EVERY_TRANSPORT = """
-from manyhands.research.studies import doctor
-failed = [finding for finding in doctor.examine().sections["transports"] if finding.ok is False]
+from manyhands.cli.diagnostics import doctor
+failed = [finding for finding in doctor.diagnose_machine().sections["transports"] if finding.ok is False]
 assert not failed, failed
 """
 FETCHERS = """

@@ -320,8 +320,8 @@ def test_when_the_launcher_ends_so_do_its_workers(tmp_path, number, status, tran
 
 
 def test_next_group_removes_the_folder_of_a_killed_group(tmp_path, monkeypatch):
-    said = "import os; from manyhands.communication.rendezvous_folder import TeamFolder"
-    said += "; print(TeamFolder().path, flush=True)"
+    said = "import os; from manyhands.communication.rendezvous_folder import RendezvousFolder"
+    said += "; print(RendezvousFolder().path, flush=True)"
     killed = f"{said}; os.kill(os.getpid(), 9)"
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     found = subprocess.run([sys.executable, "-c", killed], env=environment, stdout=subprocess.PIPE, text=True)

@@ -41,7 +41,7 @@ def test_kernels_use_a_preloaded_openmp_runtime_as_torch_does(tmp_path):
     subprocess.run(["c++", "-shared", "-fPIC", source, "-o", runtime], check=True, timeout=30)
     program = f"""
 import ctypes
-from manyhands.engine.operators import kernels
+from manyhands.engine.kernels.bindings import kernels
 names = {system.OPENMP_FUNCTIONS}
 preloaded = [ctypes.cast(ctypes.CDLL({str(runtime)!r})[name], ctypes.c_void_p).value for name in names]
 assert [function.value for function in kernels.find_openmp()] == preloaded

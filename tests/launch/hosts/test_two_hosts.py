@@ -31,9 +31,9 @@ for interface in ("", "cable", "eth7", "lo"):
 RESTARTS = """
 import os, pathlib
 from manyhands.communication.transports.gloo import Gloo
-from manyhands.communication.transports.torch_distributed import meeting
+from manyhands.communication.transports.torch_distributed import rendezvous
 if os.environ["RANK"] == "1" and not os.path.exists("died"):
-    meeting.this_rank("gloo", 40).store.wait(["manyhands/tickets/0"])
+    rendezvous.connect_to_launcher("gloo", 40).store.wait(["manyhands/tickets/0"])
     pathlib.Path("died").touch()
     os._exit(3)
 Gloo.join_launcher(timeout_s=40).barrier()

@@ -145,8 +145,8 @@ def test_a_deadline_ends_a_real_run(now_s, steps):
 
 
 def test_invalid_budgets_and_priorities_are_rejected():
-    with pytest.raises(BadInput, match="--budget 300"):
-        rounds.resolve_study(budget_s=0)
+    with pytest.raises(BadInput, match="--time-limit 300"):
+        find_study(budget_s=0)
     for text in ("[study]\nbudget_s = nan", "[grid]\npriority = 'high'"):
         with pytest.raises(BadInput, match="it must be"):
             parse_study(text)

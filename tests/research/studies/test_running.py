@@ -16,7 +16,7 @@ from manyhands.research.studies.report.writing import rebuild_report
 from manyhands.research.studies.result import REPORT_FILE
 from manyhands.research.studies.runner import machine_noise
 from manyhands.research.studies.runner.progress import RemainingTimeEstimator
-from manyhands.research.studies.runner.rounds import RoundLimiter, iter_runs, resolve_study
+from manyhands.research.studies.runner.rounds import RoundLimiter, iter_runs
 from manyhands.research.studies.store import RowStore, read_rows
 from tests.research.studies.fakes import TINY, measurement, study
 
@@ -381,5 +381,5 @@ def test_resume_command_includes_the_data_folder(tmp_path, trained, caplog):
 
 def test_grid_repeats_override_the_repeats_argument():
     grids = (FactorGrid({"plan.workers": (1,)}), FactorGrid({"plan.workers": (2,)}, repeats=1))
-    one = resolve_study(Study("two", TINY, grids=grids, repeats=3), repeats=5)
+    one = find_study(Study("two", TINY, grids=grids, repeats=3), repeats=5)
     assert [cell.repeats for cell in one.cells()] == [5, 1]

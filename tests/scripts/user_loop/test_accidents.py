@@ -30,10 +30,10 @@ from tests.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 LOOP = """
-from manyhands.scripts.user_loop import joining
+from manyhands.scripts.user_loop.join import _process
 
 def main():
-    if joining._process.comm and joining._process.comm.rank == 1:
+    if _process.comm and _process.comm.rank == 1:
         {before}
     worker = mh.join(*sys.argv[1:])
     with worker.main_first():
