@@ -75,7 +75,7 @@ def ours(module: nn.Module, algorithm: str = "auto") -> nn.Module:
     for part in module.modules():
         if type(part) is nn.Conv2d:
             part.__class__ = Conv2d
-            part.use(algorithm)
+            part.set_algorithm(algorithm)
     return module
 
 
@@ -149,7 +149,7 @@ def whole_step(report: Report, name: str, batch: int, rounds: int) -> None:
 def every_algorithm(report: Report, layer: Layer, batch: int, rounds: int) -> None:
     """Report the time and workspace of every algorithm that supports the layer."""
     module, images = build(layer, batch)
-    workspaces = ours(module).workspaces(images)
+    workspaces = ours(module).get_workspaces(images)
     timers = build_torch_candidates(module, images) | {name: timer(ours(module, name), images) for name in workspaces}
     measured = run_rounds(timers, rounds)
     over = functools.partial(measured.ratio, measured.fastest([NCHW, LAST]))

@@ -32,7 +32,7 @@ ERROR_MESSAGES = {
     ("search", "--cluster", "dgx_h100", "--measure", "3"): "plans are run on this machine",
     ("search", "--data", "digits", "--limit", "3"): "this search has",
     ("search", "--data", "digits", "--study", "nowhere"): "nowhere holds no rows.sqlite",
-    ("search", "--seconds", "0"): "the time for a search is a positive number",
+    ("search", "--time-limit", "0"): "the time for a search is a positive number",
     ("search", "--target", "0.97"): "the form is figure=number",
     ("search", "--target", "accuracy=97"): "an accuracy is above 0 and at most 1",
     ("search", "--data", "digits", "--target", "acuracy=0.9"): "Did you mean 'accuracy'?",

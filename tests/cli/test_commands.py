@@ -16,6 +16,7 @@ from manyhands.cli.diagnostics import doctor, listing, verify
 from manyhands.cli.documents.run_summary import format_step_parts
 from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput
+from manyhands.launch import add_worker_requests
 from manyhands.parallel.interfaces import StepParts
 from manyhands.parallel.strategies import strategies
 from manyhands.training.plan import Plan
@@ -330,3 +331,16 @@ def test_plan_prints_drawing_path_and_listing_describes_replicas(run, tmp_path):
 def test_step_parts_are_formatted_with_their_sum():
     text = format_step_parts(StepParts(compute=0.5, communicate=0.25, wait=0.125, update=0.125))
     assert text == "compute 500 ms + communicate 250 ms + wait 125 ms + update 125 ms = 1 s (means of worker 0)"
+
+
+def test_add_worker_requests_a_worker(run, monkeypatch, tmp_path):
+    requests = []
+
+    def request_worker(folder, timeout_s):
+        requests.append((folder, timeout_s))
+        return {"step": 7, "pause_s": 0.5, "workers": 3}
+
+    monkeypatch.setattr(add_worker_requests, "request_worker", request_worker)
+    status, out, _ = run("add-worker", tmp_path, "--timeout", 9)
+    assert (status, out) == (0, "A worker has joined at step 7, after a pause of 0.50 s; there are 3 now.\n")
+    assert requests == [(tmp_path, 9)]

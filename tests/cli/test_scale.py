@@ -16,20 +16,20 @@ TASK = mh.Task(model="perceptron(hidden=8)", data="digits", batch_size=32, steps
 
 def test_rows_match_simulations_and_the_knee_is_where_slow_links_begin():
     (curve,) = mh.scale(TASK, cluster="wan", compute_s=0.032, price_per_worker_hour=3).curves
-    assert [size.workers for size in curve.sizes] == [1, 2, 4, 8, 16, 32]
+    assert [size.workers for size in curve.points] == [1, 2, 4, 8, 16, 32]
     assert curve.knee.workers == curve.fastest.workers == 8  # one machine
     time_s = mh.simulate(TASK, mh.Plan(workers=32), "wan", sizes=True, compute_s=0.001).summary.wall_s
-    assert (curve.sizes[-1].time_s, curve.sizes[-1].money) == pytest.approx((time_s, 3 * 32 * time_s / 3600))
+    assert (curve.points[-1].time_s, curve.points[-1].money) == pytest.approx((time_s, 3 * 32 * time_s / 3600))
 
 
 def test_a_growing_batch_saves_fewer_steps_beyond_the_critical_one():
     (curve,) = mh.scale(TASK, workers=[1, 4, 64], grow_batch=True, critical_batch=128, compute_s=1).curves
-    assert [(size.global_batch, size.steps) for size in curve.sizes] == [(32, 40), (128, 16), (2048, 9)]
+    assert [(size.global_batch, size.steps) for size in curve.points] == [(32, 40), (128, 16), (2048, 9)]
 
 
 def test_a_size_that_cannot_work_is_listed_with_its_reason():
     result = mh.scale(TASK, workers=[2, 32], strategies="hogwild", compute_s=1)
-    assert [size.workers for size in result.curves[0].sizes] == [2]
+    assert [size.workers for size in result.curves[0].points] == [2]
     assert [entry[:2] for entry in result.refused] == [("hogwild", 32)]
 
 

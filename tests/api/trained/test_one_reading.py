@@ -7,7 +7,6 @@ import pyarrow as pa
 import pytest
 import torch
 from pyarrow import parquet
-from torch import nn
 
 import manyhands as mh
 from manyhands.cli import main
@@ -174,12 +173,6 @@ def test_an_export_says_which_columns_have_changed(tmp_path):
     assert "v in place of u" in load_further(model, write(path, v=v, u=u), exported=False).differences[0]
     with pytest.raises(BadInput, match="without v"):
         train(None, model=model, data=f"file({str(write(path, u=u))!r}, exported=False)", **FROZEN)
-
-
-def test_an_own_model_that_is_sized_without_dates_trains_and_resumes(tmp_path):
-    path = write(tmp_path / "a.csv", day=list_days("2024-01-01", 50), x=NOISE[1])
-    assert any("version=1" in note for note in train("run", model=nn.Linear(1, 1), data=path, steps=1).notes)
-    assert train("run", model=nn.Linear(1, 1), data=path, steps=2, resume=True).summary.steps == 2
 
 
 def test_a_class_may_be_named_test(tmp_path):

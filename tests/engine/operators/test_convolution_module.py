@@ -68,7 +68,7 @@ def test_class_swapped_module_works_and_survives_copying(x):
     layer = nn.Conv2d(4, 6, 3)
     layer.__class__ = Conv2d
     assert layer.algorithm == "auto"
-    layer.use("winograd2")
+    layer.set_algorithm("winograd2")
     layer(x)
     torch.save(layer, file := io.BytesIO())
     for twin in (copy.deepcopy(layer), torch.load(io.BytesIO(file.getvalue()), weights_only=False)):

@@ -183,6 +183,6 @@ def test_a_trained_perceptron_gives_the_same_answers():
     exact = model.eval().requires_grad_(False)(x)
     for module in (model.hidden1, model.output):
         module.__class__ = Linear
-        module.use("int8")
+        module.set_algorithm("int8")
     assert not torch.equal(model(x), exact)
     assert (model(x).argmax(1) == exact.argmax(1)).float().mean() >= 0.995

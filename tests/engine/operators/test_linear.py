@@ -89,7 +89,7 @@ def test_it_may_be_recomputed_traced_and_compiled():
     module.eval().set_algorithm("int8")
     with torch.no_grad():
         assert_close(module(x), torch.compile(module, backend="eager", fullgraph=True)(x), rtol=0, atol=0.05)
-    module.use("blocked")
+    module.set_algorithm("blocked")
     assert_close(torch.vmap(module)(x), module(x))
     check(module, x, lambda x: checkpoint(module, x, use_reentrant=False))
 
@@ -97,7 +97,7 @@ def test_it_may_be_recomputed_traced_and_compiled():
 def test_class_swapped_module_reads_its_weights_in_every_call():
     module, x = nn.Linear(20, 7), torch.randn(3, 20)
     module.__class__ = Linear
-    module.use("blocked")
+    module.set_algorithm("blocked")
     for other in (module, copy.deepcopy(module), pickle.loads(pickle.dumps(module))):
         check(other, x)
         other.weight.data.mul_(2)

@@ -60,7 +60,8 @@ def refine_knots(seconds, noise=0.0):
 
 def compute_worst_error(seconds, knots):
     result = curve(seconds=tuple(knots[n][0] for n in sorted(knots)), sizes_B=tuple(sorted(knots)))
-    return max(abs(result.at(n) / seconds(n) - 1) for n in (64 * int(1.1**i) for i in range(140)) if n <= MAX_SIZE_B)
+    sizes_B = (64 * int(1.1**i) for i in range(140))
+    return max(abs(result.interpolate_time_s(n) / seconds(n) - 1) for n in sizes_B if n <= MAX_SIZE_B)
 
 
 def alpha_beta(n):

@@ -25,7 +25,7 @@ from manyhands.api.plans import model_size, pass_size
 from manyhands.api.plans.loader_processes import resolve_fetchers
 from manyhands.api.tasks import held_out
 from manyhands.api.tasks.recipes import apply_recipe, leaves_all_to_recipe, restore_recipe
-from manyhands.api.tasks.resumed_data import fit_encoding_to_model, restore_file_version
+from manyhands.api.tasks.resumed_data import restore_file_version
 from manyhands.api.tasks.user_objects import (
     DRY_RUN_FROM_B,
     adopt_loader_batch_size,
@@ -151,12 +151,10 @@ class PlanResolver:
 
     def _adopt(self, model: torch.nn.Module, splits: Splits) -> None:
         self.model = model
-        self.task, splits, encoding_notes = fit_encoding_to_model(self.task, model, splits)
         self.splits = splits
         self.task = self.task.with_default_loss(self.splits.loss)
         if read_stored_choice(self.resumed, "workers", int) is None:  # otherwise the weights are the checkpoint's
             self._data_notes = get_notes(self.model)
-        self._data_notes += encoding_notes
         task = adopt_loader_batch_size(self.task, self.splits)
         if task is not self.task:
             self.task = task

@@ -16,18 +16,10 @@ sends over the network is sent."""
 
 
 def add_option(
-    group: Any,
-    name: str,
-    metavar: str,
-    help_text: str,
-    kind: Callable[[str], Any] = str,
-    *,
-    earlier_name: str = "",
-    **kwargs: Any,
+    group: Any, name: str, metavar: str, help_text: str, kind: Callable[[str], Any] = str, **kwargs: Any
 ) -> None:
-    """Add an option with a value; ``earlier_name`` is another spelling that keeps working."""
-    names = (name, earlier_name) if earlier_name else (name,)
-    group.add_argument(*names, metavar=metavar, help=help_text, type=kind, **kwargs)
+    """Add an option with a value."""
+    group.add_argument(name, metavar=metavar, help=help_text, type=kind, **kwargs)
 
 
 def add_integer(group: Any, name: str, help_text: str, *, metavar: str = "N", **kwargs: Any) -> None:
@@ -68,7 +60,7 @@ def add_task_fields(
 
     ``default`` turns a default value into help text.
 
-    ``is_time_limit`` says that ``--seconds`` limits the command itself, so that it is also called ``--time-limit``.
+    ``is_time_limit`` says that the task's ``seconds`` limit the command itself, so that they are ``--time-limit``.
     """
     add_option(
         task,
@@ -104,10 +96,8 @@ def add_task_fields(
     add_integer(length, "--epochs", "passes over the data" + default("1, or the recipe's"))
     add_integer(length, "--steps", "number of steps, instead of epochs")
     if without != "--seconds":
-        names = ("--time-limit", "--seconds") if is_time_limit else ("--seconds",)
-        task.add_argument(
-            *names, metavar="S", help="stop after this much training", type=parse_finite_float, dest="seconds"
-        )
+        name = "--time-limit" if is_time_limit else "--seconds"
+        add_number(task, name, "S", "stop after this much training", dest="seconds")
     add_number(task, "--target-accuracy", "A", "stop at this accuracy on the test set, from 0 to 1")
     add_integer(task, "--seed", "seed of the initial weights and of the order of samples" + default("0"))
     add_option(task, "--metrics", "M,…", "more metrics of the test set, e.g. f1,top5 (see: manyhands list metrics)")
@@ -273,10 +263,10 @@ def add_progress_option(parser: Any) -> None:
     parser.add_argument("-q", "--no-progress", action="store_true", help="do not show progress")
 
 
-def add_accumulate_option(plan: argparse._ArgumentGroup) -> None:
-    """Add ``--accumulate``, which sets the plan's ``micro_batches`` for a user's loop."""
+def add_loop_micro_batches_option(plan: argparse._ArgumentGroup) -> None:
+    """Add ``--micro-batches`` as it applies to a user's loop."""
     about = "batches that make one update, in a loop that steps after each (default: 1)"
-    add_integer(plan, "--accumulate", about, earlier_name="--micro-batches", dest="micro_batches")
+    add_integer(plan, "--micro-batches", about)
 
 
 def add_cuda_option(parser: Parser) -> None:

@@ -129,7 +129,6 @@ COMMAND_GROUPS = {
             "runs/first",
         ),
         Command("add-worker", add_worker, "add a worker to a run in progress on this machine", "runs/first"),
-        Command("join", add_worker, "the same as add-worker", "runs/first"),
     ),
     "choose a plan for train": (
         Command(

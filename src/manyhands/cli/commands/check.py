@@ -7,9 +7,9 @@ from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options
 from manyhands.cli.arguments.shared_options import (
     DRY_RUN_HELP,
-    add_accumulate_option,
     add_dry_run_options,
     add_integer,
+    add_loop_micro_batches_option,
     add_placement_options,
     add_split_options,
     add_timeout_option,
@@ -33,7 +33,7 @@ def add_options(parser: Parser) -> None:
     add_timeout_option(parser, "longest time for each run (default: 300)")
     plan = parser.add_argument_group("how the work is split, as for manyhands run")
     add_split_options(plan, with_workers=False)
-    add_accumulate_option(plan)
+    add_loop_micro_batches_option(plan)
     add_placement_options(plan)
     add_dry_run_options(parser)
 

@@ -9,8 +9,8 @@ from manyhands.cli.arguments import torchrun_flags
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
-    add_accumulate_option,
     add_cuda_option,
+    add_loop_micro_batches_option,
     add_option,
     add_placement_options,
     add_script_arguments,
@@ -72,7 +72,7 @@ def get_options(args: argparse.Namespace) -> dict[str, Any]:
 def _add_plan_options(parser: Parser) -> argparse._ArgumentGroup:
     plan = parser.add_argument_group("how the work is split; these replace what the script gives to mh.join")
     add_split_options(plan)
-    add_accumulate_option(plan)
+    add_loop_micro_batches_option(plan)
     add_placement_options(plan)
     add_timeout_option(plan, "longest wait for another worker (default: 1800)")
     return plan

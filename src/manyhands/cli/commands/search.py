@@ -34,14 +34,8 @@ SEARCH_SPACE_OPTIONS = ("workers", "threads", "strategies", "meshes", "compresso
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands search`` to the parser."""
     goal = parser.add_argument_group("the search")
-    add_number(
-        goal,
-        "--time-limit",
-        "S",
-        "seconds for it (default: 50); Ctrl-C also keeps the best so far",
-        earlier_name="--seconds",
-        dest="search_s",
-    )
+    about = "seconds for it (default: 50); Ctrl-C also keeps the best so far"
+    add_number(goal, "--time-limit", "S", about, dest="search_s")
     add_option(goal, "--target", "METRIC=X", "rank by the time to this result, e.g. accuracy=0.97, loss=0.3 or f1=0.9")
     add_progress_option(goal)
     add_task_options(parser, without="--seconds")

@@ -35,14 +35,7 @@ def add_options(parser: Parser) -> None:
     add_integer(parser, "--repeats", "runs of each plan, unless its grid sets this (default: the study's)")
     add_integer(parser, "--workers", "largest number of workers (default: the study's)")
     add_switch(parser, "--quick", "the short form of a built-in study: what fits into 60 s")
-    add_number(
-        parser,
-        "--time-limit",
-        "S",
-        "end in this many seconds, with fewer plans if necessary",
-        earlier_name="--budget",
-        dest="budget_s",
-    )
+    add_number(parser, "--time-limit", "S", "end in this many seconds, with fewer plans if necessary", dest="budget_s")
     add_switch(parser, "--dry-run", "only print what would run and how long that would take")
     add_switch(parser, "--again", "also repeat the runs that --out already has")
     add_switch(parser, "--no-predict", "do not predict each plan's step before it runs")

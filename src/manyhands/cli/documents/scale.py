@@ -71,7 +71,7 @@ def _get_cost_label(size: ScalingPoint) -> str:
 
 def _summarize_curve(curve: ScalingCurve) -> str:
     knee, fastest = curve.knee, curve.fastest
-    where = "no knee up to" if knee is curve.sizes[-1] else "the knee is at"
+    where = "no knee up to" if knee is curve.points[-1] else "the knee is at"
     cost = f"{format_number(_get_cost(knee), 3)}{' worker-hours' if knee.money is None else ''}"
     text = f"{curve.strategy}: {where} {format_count(knee.workers, 'worker')}, where the result takes "
     text += f"{format_duration(knee.time_s)} and costs {cost}."
@@ -84,33 +84,33 @@ def _summarize_curve(curve: ScalingCurve) -> str:
 
 
 def _build_table(curve: ScalingCurve) -> Table:
-    first = curve.sizes[0]
+    first = curve.points[0]
     head = ("workers", "time", _get_cost_label(first), "sites", "batch", "steps", "step", "downtime")
     body = tuple(
         (
-            f"{size.workers:,}{' (knee)' if size is curve.knee and size is not curve.sizes[-1] else ''}",
+            f"{size.workers:,}{' (knee)' if size is curve.knee and size is not curve.points[-1] else ''}",
             ("≈ " if size.approximations else "") + format_duration(size.time_s),
             format_number(_get_cost(size), 3),
             *(f"{count:,}" for count in (size.sites, size.global_batch, size.steps)),
             format_duration(size.step_s),
             format_percent(1 - size.useful),
         )
-        for size in curve.sizes
+        for size in curve.points
     )
-    approximations = dict.fromkeys(text for size in curve.sizes for text in size.approximations)
+    approximations = dict.fromkeys(text for size in curve.points for text in size.approximations)
     remarks = (f"≈ Approximated: {'; '.join(approximations)}.",) if approximations else ()
     return Table(head, body, left=frozenset({0}), remarks=remarks, title=curve.strategy)
 
 
 def build_charts(scaling: Scaling) -> tuple[Chart, ...]:
     """Chart time and cost against the number of workers."""
-    curves, first = scaling.curves, scaling.curves[0].sizes[0]
+    curves, first = scaling.curves, scaling.curves[0].points[0]
     unit_s, unit = _choose_time_unit(min(curve.knee.time_s for curve in curves))
-    sizes = [size for curve in curves for size in curve.sizes]
+    sizes = [size for curve in curves for size in curve.points]
     counts = sorted({size.workers for size in sizes})
 
     def chart(name: str, y: str, value: Callable[[ScalingPoint], float], power: int, note: str = "") -> Chart:
-        lines = [Series(c.strategy, tuple(Point(s.workers, value(s)) for s in c.sizes), "simulated") for c in curves]
+        lines = [Series(c.strategy, tuple(Point(s.workers, value(s)) for s in c.points), "simulated") for c in curves]
         perfect = tuple(Point(n, value(first) * (n / first.workers) ** power) for n in counts)
         values = [*map(value, sizes), *(point.y for point in perfect)]
         series = (
@@ -138,7 +138,7 @@ def _build_knee_lines(curves: Sequence[ScalingCurve], low: float, high: float) -
 
     A name that begins with a strategy gives the line its color.
     """
-    bent = [curve for curve in curves if curve.knee is not curve.sizes[-1]]
+    bent = [curve for curve in curves if curve.knee is not curve.points[-1]]
     for workers, group in group_by(bent, lambda curve: curve.knee.workers).items():
         whose = "" if len(group) == len(curves) else f"{', '.join(curve.strategy for curve in group)}: "
         yield Series(f"{whose}knee at {workers:,}", (Point(workers, low), Point(workers, high)), "computed")
@@ -148,7 +148,7 @@ def list_assumptions(scaling: Scaling) -> Iterator[str]:
     """Yield what the simulation assumes, and which runs it left out."""
     yield f"Up to the knee, each doubling of the workers is at least {MIN_DOUBLING_GAIN:g} times as fast."
     yield from scaling.assumptions
-    if any(size.workers > size.global_batch for curve in scaling.curves for size in curve.sizes):
+    if any(size.workers > size.global_batch for curve in scaling.curves for size in curve.points):
         yield "Where workers outnumber the samples of a batch, the others are idle but paid for."
     # Reasons that differ only in their numbers are given once.
     for entries in group_by(scaling.refused, lambda e: (e[0], re.sub(r"\d[\d.,e+-]*", "", e[2]))).values():

@@ -44,8 +44,6 @@ class Operator(nn.Module, ABC):
     approximate: ClassVar[Collection[str]] = ()
 
     algorithm: str = AUTO
-    #: Always false, since engines redirect a layer's calls and keep its class. Older programs may read it.
-    is_temporary = False
 
     def __init__(self, *args: Any, algorithm: str = AUTO, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

@@ -17,8 +17,9 @@ from manyhands.parallel.interfaces.buffer import (
 from manyhands.parallel.interfaces.measurement import Measurement, Spread, StepParts
 from manyhands.parallel.interfaces.replica import BUCKET_B, Batch, GradientReadyHook, Piece, Replica, StateSlice
 from manyhands.parallel.interfaces.strategy import Parameters, Strategy, Traffic, Worker
-from manyhands.parallel.interfaces.tensors import from_wire, is_finite, slice_samples, to_wire
+from manyhands.parallel.interfaces.tensors import from_wire, is_finite, to_wire
 from manyhands.parallel.interfaces.traits import Exchange, Partners, PlanContext
+from manyhands.tasks.data.dataset import slice_samples
 
 __all__ = [
     "BUCKET_B",

@@ -1,16 +1,14 @@
-"""Helpers to send and slice tensors of any dtype, and to check that they are finite.
+"""Helpers to send tensors of any dtype, and to check that they are finite.
 
 Floating point is sent as it is, complex numbers as pairs, and the rest as int64.
 """
 
 import math
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from manyhands.errors import BadInput
-from manyhands.tasks.data.dataset import slice_rows
 
 #: What every transport sends unchanged.
 _FLOAT_DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
@@ -43,17 +41,6 @@ def to_wire(x: Tensor, name: str = "a buffer") -> Tensor:
 def from_wire(x: Tensor, like: Tensor) -> Tensor:
     """Convert a result of `to_wire` back to the dtype and shape of ``like``."""
     return torch.view_as_complex(x) if like.is_complex() else x.to(like.dtype).view(like.shape)
-
-
-def slice_samples(
-    tree: Any, lo: int | None = None, hi: int | None = None, *, first: int | None = None, last: int | None = None
-) -> Any:
-    """Slice every tensor of a pytree to samples ``[lo, hi)``, as views; ``first`` and ``last`` alias the bounds."""
-    start = first if lo is None else lo
-    stop = last if hi is None else hi
-    if start is None or stop is None or (lo is not None and first is not None) or (hi is not None and last is not None):
-        raise TypeError("slice_samples() takes each bound once: lo or first, and hi or last")
-    return slice_rows(tree, start, stop)
 
 
 def is_finite(x: Tensor) -> bool:

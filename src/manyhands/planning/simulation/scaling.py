@@ -118,11 +118,6 @@ class ScalingCurve(Sweep[ScalingPoint]):
 
     strategy: str
 
-    @property
-    def sizes(self) -> tuple[ScalingPoint, ...]:
-        """The curve's points, one per worker count; an alias of ``points``."""
-        return self.points
-
 
 @dataclass(frozen=True)
 class Scaling:
@@ -140,7 +135,7 @@ class Scaling:
         curves = [
             {
                 "strategy": curve.strategy,
-                "sizes": tuple(map(dataclasses.asdict, curve.sizes)),
+                "sizes": tuple(map(dataclasses.asdict, curve.points)),
                 "knee": curve.knee.workers,
                 "fastest": curve.fastest.workers,
             }

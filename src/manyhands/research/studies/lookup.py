@@ -48,7 +48,7 @@ def find_study(
     study = _complete_data_path(_override_task(study, task) if task else study)
     if budget_s is not None:
         if not is_positive(budget_s):
-            raise BadInput(f"budget_s={budget_s!r}: it must be a positive number of seconds. E.g. --budget 300.")
+            raise BadInput(f"budget_s={budget_s!r}: it must be a positive number of seconds. E.g. --time-limit 300.")
         study = dataclasses.replace(study, budget_s=budget_s, limit_s=None)
     if simulate is not None:
         study = add_simulated_cells(study, simulate, "" if cluster is None else os.fspath(cluster))

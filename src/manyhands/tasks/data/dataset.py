@@ -127,7 +127,7 @@ def unpack_batch(batch: Any) -> tuple[Any, Any]:
     raise BadInput(f"data: a batch is a {what}; it must be a pair (inputs, target) or a mapping.")
 
 
-def slice_rows(tree: Any, first: int, last: int) -> Any:
+def slice_samples(tree: Any, first: int, last: int) -> Any:
     """Return samples ``[first, last)`` of a pytree of tensors, as views; other leaves are unchanged."""
     if isinstance(tree, Tensor):  # the usual case, for which a search of the pytree would take longer than the slice
         return tree[first:last]
@@ -178,7 +178,7 @@ class CollatedDataset:
         keys = indices.tolist() if isinstance(indices, Tensor) else indices
         if not keys:
             inputs, target = self.rows([0])
-            return slice_rows(inputs, 0, 0), slice_rows(target, 0, 0)
+            return slice_samples(inputs, 0, 0), slice_samples(target, 0, 0)
         fetch_batch = getattr(self.items, "__getitems__", None)
         with self._lock:
             items = fetch_batch(keys) if fetch_batch else [self.items[i] for i in keys]

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
-from manyhands.tasks.data.dataset import CollatedDataset, count_batch_rows, slice_rows, unpack_batch
+from manyhands.tasks.data.dataset import CollatedDataset, count_batch_rows, slice_samples, unpack_batch
 from manyhands.tasks.data.loaders.open_handles import copy_dataset
 from manyhands.tasks.data.loaders.processes import START_METHOD, LoaderProcessInit, open_loader
 from manyhands.tasks.data.loaders.random_state import SeededScope
@@ -94,7 +94,7 @@ class SampleStream:
             return indices.inputs, indices.target
         numbers = indices.tolist()
         inputs, target = unpack_batch(self._collate_fn([self._get_example(i) for i in range(len(numbers) or 1)]))
-        return (inputs, target) if numbers else (slice_rows(inputs, 0, 0), slice_rows(target, 0, 0))
+        return (inputs, target) if numbers else (slice_samples(inputs, 0, 0), slice_samples(target, 0, 0))
 
     @property
     def _collate_fn(self) -> Callable[[list[Any]], Any]:
@@ -218,7 +218,7 @@ def _collate_shard(collate: Callable[[Any], Any], part_of: ShardRangeFn, items: 
     first, last = part_of(len(items))
     inputs, target = unpack_batch(collate(items[first:last] or items[:1]))
     if first == last:
-        inputs, target = slice_rows(inputs, 0, 0), slice_rows(target, 0, 0)
+        inputs, target = slice_samples(inputs, 0, 0), slice_samples(target, 0, 0)
     return BatchShard(inputs, target, last - first, len(items))
 
 
@@ -227,4 +227,4 @@ def _slice_shard(collate: Callable[[Any], Any], part_of: ShardRangeFn, batch: An
     inputs, target = unpack_batch(collate(batch))
     total = count_batch_rows(inputs)
     first, last = part_of(total)
-    return BatchShard(slice_rows(inputs, first, last), slice_rows(target, first, last), last - first, total)
+    return BatchShard(slice_samples(inputs, first, last), slice_samples(target, first, last), last - first, total)

@@ -66,11 +66,6 @@ class CompressibleStrategy(Strategy):
         return self.compress != "none"
 
     @property
-    def alone(self) -> str:
-        """Who receives a worker's compressed payload; the older name of `recipient`."""
-        return self.recipient
-
-    @property
     def traffic_is_upper_bound(self) -> bool:
         """Whether the declared traffic is an upper bound, as it is if a payload's length depends on the values."""
         return self.compressor.variable or super().traffic_is_upper_bound
