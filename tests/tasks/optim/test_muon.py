@@ -104,11 +104,3 @@ def test_run_stored_with_torchs_muon_resumes_exactly(tmp_path):
     for steps in (4, 6):
         resumed = train(steps, out=tmp_path, resume=True, **options)
     torch.testing.assert_close(resumed, train(6, optimizer="torch.optim:Muon(lr=0.02)", **options), rtol=0, atol=0)
-
-
-def test_run_that_stored_an_earlier_path_of_its_class_resumes_exactly(tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr("manyhands.tasks.optim.muon.Muon.__module__", "manyhands.optim.muon")
-        train(2, out=tmp_path)
-    assert any(b"manyhands.optim.muon.Muon" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
-    torch.testing.assert_close(train(6, out=tmp_path, resume=True), train(6), rtol=0, atol=0)

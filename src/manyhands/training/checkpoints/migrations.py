@@ -7,7 +7,7 @@
     3   both
 
 To change a default, or to add an option whose default changes what is learned, add the earlier value to
-`OLDER_DEFAULTS` under the current `FORMAT`, and raise that by one.
+`OLDER_DEFAULTS` under the current `FORMAT`, and raise that by one. ``tests/stored`` has a run of each format.
 """
 
 import dataclasses
@@ -19,6 +19,7 @@ from typing import Any
 from manyhands._internal import files
 from manyhands._internal.grammar import format_description, format_value
 from manyhands._internal.number_checks import is_int_at_least
+from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.errors import BadInput
 from manyhands.parallel.interfaces import Strategy
 from manyhands.training.checkpoints.schema import StrategyEntries
@@ -55,15 +56,36 @@ OLDER_DEFAULTS: dict[int, dict[OptionKey, Any]] = {
     },
 }
 
-#: Earlier and current paths of modules whose classes a checkpoint names.
-_MOVED_MODULES = {"models.optimizers": "tasks.optim.optimizers", "optim": "tasks.optim"}
+#: Where the modules went that a run can name: those of models, data, losses, optimizers and strategies. A run names one
+#: if it was given our class or function instead of its short name, and always names the class of its optimizer.
+#: The first pattern that matches the beginning of a path applies.
+_MOVED_MODULES = {
+    r"models\.(alexnet|cnn|factorisation|gpt|logistic|perceptron|sparse_logistic)$": r"tasks.models.architectures.\1",
+    r"data\.(boolean_trees|digits|fashion_mnist|list_reduction|markov|mnist)$": r"tasks.data.built_in.\1",
+    r"data\.(sparse|synthetic|tinyshakespeare)$": r"tasks.data.built_in.\1",
+    r"(data|models|optim)\.": r"tasks.\1.",
+    r"operators\.": "engine.operators.",
+    r"(consistency|strategies)\.": "parallel.strategies.",
+    r"(literature|partition)\.ampnet\.": "research.literature.ampnet.",
+}
+#: One of our modules in ``manyhands.module:name`` or ``manyhands.module.Class``, but not in the path of a file.
+_OWN_MODULE = re.compile(r"(?<![\w./\\-])manyhands\.([a-z0-9_.]+)(?=:\w|\.[A-Z])")
 
 
 def update_paths(text: str) -> str:
-    """Return a stored text, such as the name of an optimizer's class, with today's paths of our modules."""
+    """Return a stored spec or class name with today's paths of our modules.
+
+    >>> update_paths("manyhands.models.cnn:cnn(width=8)")
+    'manyhands.tasks.models.architectures.cnn:cnn(width=8)'
+    """
+    return _OWN_MODULE.sub(lambda match: f"manyhands.{_find_current_module(match[1])}", text)
+
+
+def _find_current_module(module: str) -> str:
     for earlier, current in _MOVED_MODULES.items():
-        text = re.sub(rf"(?<![\w.])manyhands\.{re.escape(earlier)}\b", f"manyhands.{current}", text)
-    return text
+        if match := re.match(earlier, module):
+            return match.expand(current) + module[match.end() :]
+    return module
 
 
 class RestoredPlan(Plan):
@@ -123,6 +145,8 @@ def migrate(tables: Mapping[str, Any], source: Path) -> tuple[dict[str, Any], di
     for name, table in tables.items():
         if not isinstance(table, dict):
             raise BadInput(f"{source}: {name} is {table!r}, and must be a table of options, [{name}].")
+    if "asked" in tables:
+        tables = tree_map(lambda x: update_paths(x) if isinstance(x, str) else x, tables)
     recorded = parse_defaults(tables.pop("defaults", {}))
     if "asked" not in tables:
         return tables, recorded
