@@ -132,7 +132,9 @@ def test_a_process_waits_for_the_verdict_of_another(monkeypatch):
         other.close()
 
     monkeypatch.setattr(support, "run_self_test", lambda: "it ran twice")
-    monkeypatch.setattr(support, "time", SimpleNamespace(monotonic=float, sleep=finish_other_test))
+    monkeypatch.setattr(
+        "manyhands._internal.host.system.time", SimpleNamespace(monotonic=float, sleep=finish_other_test)
+    )
     with contextlib.ExitStack() as other:
         other.enter_context(support._take_turn())
         assert support.find_obstacle() == ""

@@ -3,7 +3,6 @@
 Everything happens in a folder whose name has a space and letters of two code pages, with output that is not UTF-8.
 """
 
-import contextlib
 import json
 import os
 import signal
@@ -122,10 +121,8 @@ def test_the_study_runs_natively(folder):
 
 
 def is_unlocked(path):
-    with path.open("r+") as file, contextlib.suppress(OSError):
-        system.lock_file(file.fileno())
-        return True
-    return False
+    with path.open("r+") as file:
+        return system.lock_file(file.fileno())
 
 
 @pytest.mark.parametrize("ending", ["ctrl-c", "kill"])

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 import manyhands as mh
+from manyhands._internal.host import system
 from manyhands._internal.host.folder_lock import LOCK_FILE, FolderLock, check_free
 from manyhands.errors import BadInput
 from tests.training.factories import HERE
@@ -119,3 +120,11 @@ def test_inaccessible_study_folder_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr(type(tmp_path), "is_file", closed)
     with pytest.raises(BadInput, match=r"study cannot be opened \(Permission denied\)"):
         store.read_rows(tmp_path / "study")
+
+
+def test_waiting_for_a_held_file_ends_at_the_deadline(tmp_path):
+    with open(tmp_path / "file", "ab") as waiting:
+        with open(tmp_path / "file", "ab") as holding:
+            assert system.lock_file(holding.fileno())
+            assert not system.lock_file(waiting.fileno(), timeout_s=0.01)
+        assert system.lock_file(waiting.fileno())

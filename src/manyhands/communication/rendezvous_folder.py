@@ -36,8 +36,8 @@ class RendezvousFolder(Rendezvous):
         unnamed_lock = self.path / (LOCK_FILE if system.IS_WINDOWS else f".{LOCK_FILE}")
         self._lock = os.open(unnamed_lock, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         with contextlib.suppress(OSError):  # a file system without locks: then nobody can clean up either
-            system.lock_file(self._lock)
-            unnamed_lock.rename(self.path / LOCK_FILE)
+            if system.lock_file(self._lock):
+                unnamed_lock.rename(self.path / LOCK_FILE)
 
     def close(self) -> None:
         """Delete the folder."""
@@ -58,10 +58,11 @@ def _find_abandoned_folders(place: Path) -> Iterator[Path]:
         with contextlib.suppress(OSError):
             lock = os.open(folder / LOCK_FILE, os.O_RDWR | getattr(os, "O_NOFOLLOW", 0))
             try:
-                system.lock_file(lock)
+                is_free = system.lock_file(lock)
             finally:
                 os.close(lock)
-            yield folder
+            if is_free:
+                yield folder
 
 
 def _is_owned_by_user(entry: os.DirEntry[str]) -> bool:

@@ -13,7 +13,7 @@ import socket
 from multiprocessing import util
 from pathlib import Path
 
-from manyhands._internal.host.system import HELD_ERRORS, IS_WINDOWS, lock_file
+from manyhands._internal.host.system import IS_WINDOWS, lock_file
 from manyhands.errors import BadInput
 
 log = logging.getLogger(__name__)
@@ -58,10 +58,8 @@ def check_free(folder: Path, owner: str) -> None:
     with contextlib.suppress(OSError):
         fd = os.open(folder / LOCK_FILE, os.O_RDONLY)
         try:
-            lock_file(fd, shared=True)
-        except OSError as e:
-            if e.errno in HELD_ERRORS:
-                raise _make_in_use_error(fd, folder, owner) from None
+            if not lock_file(fd, shared=True):
+                raise _make_in_use_error(fd, folder, owner)
         finally:
             os.close(fd)
 
@@ -70,12 +68,8 @@ def _open_and_lock(path: Path, owner: str) -> int:
     while True:
         fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
-            lock_file(fd)
+            is_locked = lock_file(fd)
         except OSError as e:
-            if e.errno in HELD_ERRORS:
-                error = _make_in_use_error(fd, path.parent, owner)
-                os.close(fd)
-                raise error from None
             log.warning(
                 "%s folder %s cannot be locked (%s): nothing keeps a second process from writing there, so start "
                 "only one",
@@ -84,6 +78,10 @@ def _open_and_lock(path: Path, owner: str) -> int:
                 e.strerror or e,
             )
             return fd
+        if not is_locked:
+            error = _make_in_use_error(fd, path.parent, owner)
+            os.close(fd)
+            raise error
         if _is_file_at(fd, path):
             return fd
         os.close(fd)  # whoever held it has just removed it

@@ -267,16 +267,35 @@ def create_memory_file(label: str) -> int:
 
 # -- files -------------------------------------------------------------------------------------------------------------
 
-#: Errors of `lock_file` if another process holds the lock; any other error comes from a file system without locks.
-HELD_ERRORS = (errno.EWOULDBLOCK, errno.EACCES)
+#: The errors of a lock that another process holds; any other error comes from a file system without locks.
+_HELD_ERRORS = (errno.EWOULDBLOCK, errno.EACCES)
+_LOCK_POLL_S = 0.05
 #: Windows lets no other process read a locked byte, so this one lies beyond any content.
 _LOCKED_BYTE = 2**30
 #: How long a reader such as ``manyhands watch`` or a virus scanner may keep Windows from renaming a file.
 RENAME_TIMEOUT_S = 5.0
 
 
-def lock_file(fd: int, *, shared: bool = False) -> None:
-    """Lock an open file until it is closed, or raise OSError at once. On Windows a shared lock is exclusive, too."""
+def lock_file(fd: int, *, shared: bool = False, timeout_s: float = 0.0) -> bool:
+    """Lock an open file until it is closed; return False if another holds it for longer than ``timeout_s``.
+
+    Raises OSError on a file system without locks. On Windows a shared lock is exclusive, too. This is not filelock's
+    `FileLock`, because that installs an audit hook, which slows every ``id()`` of the process that trains.
+    """
+    deadline = time.monotonic() + timeout_s
+    while True:
+        try:
+            _lock_at_once(fd, shared)
+            return True
+        except OSError as e:
+            if e.errno not in _HELD_ERRORS:
+                raise
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(_LOCK_POLL_S)
+
+
+def _lock_at_once(fd: int, shared: bool) -> None:
     if sys.platform == "win32":
         import msvcrt
 
@@ -294,10 +313,8 @@ def lock_file(fd: int, *, shared: bool = False) -> None:
 def open_locked(path: Path) -> int | None:
     """Create or open a file and lock it, if its file system can. Return the descriptor; None if another holds it."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        lock_file(fd)
-    except OSError as e:
-        if e.errno in HELD_ERRORS:
+    with contextlib.suppress(OSError):
+        if not lock_file(fd):
             os.close(fd)
             return None
     return fd

@@ -11,7 +11,6 @@ import json
 import os
 import stat
 import tempfile
-import time
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -27,7 +26,6 @@ from manyhands.training.task import Task
 
 _PARSED_KINDS = ("table", "records")
 _RECORDS: dict[str, type] = {kind.__name__: kind for kind in (Splits, RaggedRows, TokenSequences)}
-_POLL_S = 0.05
 
 
 def attach_samples(task: Task, splits: Splits) -> Task:
@@ -54,24 +52,14 @@ def parse_on_one_rank(task: Task, cleanup: contextlib.ExitStack, *, timeout_s: f
             if (status.st_uid, status.st_mode, status.st_nlink) != (os.getuid(), stat.S_IFREG | 0o600, 1):
                 return task
             cleanup.callback(path.unlink, missing_ok=True)
-            _lock(file, timeout_s)
+            if not system.lock_file(file.fileno(), timeout_s=timeout_s):
+                return task
             if (splits := _read_samples(file)) is not None:
                 log_source(splits)
                 return attach_samples(task, splits)
             task = attach_samples(task, splits := load(task.data))
             _write_samples(file, splits)
     return task
-
-
-def _lock(file: BinaryIO, timeout_s: float) -> None:
-    import fcntl
-
-    deadline = time.monotonic() + timeout_s
-    while time.monotonic() < deadline:
-        with contextlib.suppress(BlockingIOError):
-            return fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        time.sleep(_POLL_S)
-    raise TimeoutError
 
 
 def _write_samples(file: BinaryIO, splits: Splits) -> None:

@@ -11,7 +11,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 
 import torch
@@ -19,7 +18,7 @@ import torch
 from manyhands._internal import recording_mode
 from manyhands._internal.cache import Cache, get_cache_root
 from manyhands._internal.host.exit_codes import describe_exit_code
-from manyhands._internal.host.system import HELD_ERRORS, lock_file
+from manyhands._internal.host.system import lock_file
 from manyhands._internal.shortcuts import read_disabled
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.contexts import find_checkpoint_entry
@@ -88,19 +87,13 @@ def _find_verdict() -> str:
 @contextlib.contextmanager
 def _take_turn() -> Iterator[None]:
     """Wait for another process's self-test, so that many workers do not load torch again all at once."""
-    path, deadline = get_cache_root() / "self-test.lock", time.monotonic() + SELF_TEST_TIMEOUT_S
     with contextlib.ExitStack() as stack:
-        file = None
-        while time.monotonic() < deadline:
-            try:
-                path.parent.mkdir(parents=True, exist_ok=True)
-                file = file or stack.enter_context(path.open("ab"))
-                lock_file(file.fileno())
-                break
-            except unless_signaled(OSError) as error:
-                if file is None or getattr(error, "errno", None) not in HELD_ERRORS:
-                    break
-            time.sleep(0.1)
+        try:
+            (root := get_cache_root()).mkdir(parents=True, exist_ok=True)
+            file = stack.enter_context((root / "self-test.lock").open("ab"))
+            lock_file(file.fileno(), timeout_s=SELF_TEST_TIMEOUT_S)
+        except unless_signaled(OSError):
+            pass  # without a cache or locks, each process tests for itself
         yield
 
 
