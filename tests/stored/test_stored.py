@@ -38,7 +38,7 @@ RUNS = {
     "run-2": ("08321b5", 50, 90, 2.0355499188105264, 97 / 360),  # sharded AdamW, with a schedule
     "run-3": ("b45a3661", 50, 90, 0.7578731168889337, 246 / 360),  # DiLoCo, within a round
     "own-modules": ("f1a4d73a", 8, 16, 2.292368546128273, 88 / 360),  # Muon; model, data and loss as module:name
-    # One table with dates, estimates and repeated rows, which each version of the reader encodes or splits differently.
+    # Dates, repeated rows and, in the last, estimates among numbers: the next version reads each table differently.
     "table-1-cp1252": ("b45a3661", 8, 16, 0.25798576325178146, 11 / 12),
     "table-2-utf-16": ("52168aec", 8, 16, 0.3273143470287323, 10 / 11),
     "table-3-utf-8": ("f1a4d73a", 8, 16, 0.39567316323518753, 10 / 12),

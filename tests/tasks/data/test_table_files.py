@@ -182,6 +182,13 @@ def test_what_only_resembles_a_number_is_none(cell):
     assert parse_number(cell) is None
 
 
+@pytest.mark.parametrize("words", [("Köln", "São Paulo"), ("año", "niño"), ("20°C", "µm"), ("forêt", "élève")])
+def test_a_few_western_letters_in_cp1252_are_read_as_such(read, words):
+    """charset-normalizer alone takes these for Central European, Korean or Baltic text."""
+    text = format_table([[i % 7, words[i % 2]] for i in range(40)], ["x", "label"])
+    assert read(text.encode("cp1252")).class_names == words
+
+
 def test_another_script_in_a_legacy_encoding_is_detected(read):
     words = ["очень хороший товар", "плохое качество работы"]
     text = format_table([[i % 7, words[i % 2]] for i in range(40)], ["количество", "label"])
