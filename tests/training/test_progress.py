@@ -41,15 +41,15 @@ def run(clock, console, seconds, *, first_step=0, **options):
 def test_lines_are_printed_periodically_with_all_fields(clock):
     text = run(clock, plain(), 12.0)
     assert text.splitlines() == [
-        "epoch 2/3  step 40/1,000  loss 0.25  400 samples/s  0:02:00 left",
-        "epoch 2/3  step 80/1,000  loss 0.25  400 samples/s  0:01:55 left",
-        "epoch 2/3  step 96/1,000  400 samples/s  0:00:12 taken",
+        "epoch 2/3  step 40/1,000  loss 0.25  400 samples/s  2 min 0 s left",
+        "epoch 2/3  step 80/1,000  loss 0.25  400 samples/s  1 min 55 s left",
+        "epoch 2/3  step 96/1,000  400 samples/s  12 s taken",
     ]
 
 
 def test_a_resumed_run_shows_its_own_speed(clock):
     text = run(clock, plain(), 5.0, first_step=900)
-    assert "step 940/1,000  loss 0.25  400 samples/s  0:00:08 left" in text
+    assert "step 940/1,000  loss 0.25  400 samples/s  7.5 s left" in text
 
 
 def test_shown_speed_is_the_recent_speed(clock):
@@ -58,7 +58,9 @@ def test_shown_speed_is_the_recent_speed(clock):
     for step in range(1, 2001):
         clock.now += 0.125 if step <= 400 else 1.0
         shown.update(step, 0, step, 1.0)
-    assert console.file.getvalue().splitlines()[-1] == "epoch 1  step 2,000/10,000  loss 1  1 samples/s  2:13:20 left"
+    assert (
+        console.file.getvalue().splitlines()[-1] == "epoch 1  step 2,000/10,000  loss 1  1 samples/s  2 h 13 min left"
+    )
     shown.close()
 
 
@@ -68,7 +70,7 @@ def test_a_terminal_gets_a_bar_twice_a_second_and_the_last_state_as_a_line(clock
     drawn = [part for part in text.split("\r") if "samples/s" in part]
     assert 20 <= len(drawn) <= 30
     assert "━" in text
-    assert text.endswith("epoch 2/3  step 96/1,000  400 samples/s  0:00:12 taken\n")
+    assert text.endswith("epoch 2/3  step 96/1,000  400 samples/s  12 s taken\n")
 
 
 def test_a_dumb_terminal_gets_lines(clock):

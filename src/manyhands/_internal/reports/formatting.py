@@ -48,6 +48,22 @@ def format_seconds(value: float) -> str:
     return "0 s" if value <= 0 else "under 1 µs"
 
 
+def format_duration(seconds: float) -> str:
+    """Format a duration in its one or two largest units.
+
+    >>> format_duration(0.42), format_duration(42), format_duration(200), format_duration(7300), format_duration(3e5)
+    ('0.4 s', '42 s', '3 min 20 s', '2 h 1 min', '3 d 11 h')
+    """
+    if seconds < 10:
+        return f"{seconds:.1f} s"
+    minutes, rest = divmod(round(min(seconds, 1e12)), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days or hours:
+        return f"{days:,} d {hours} h" if days else f"{hours} h {minutes} min"
+    return f"{minutes} min {rest} s" if minutes else f"{rest} s"
+
+
 def format_ms(seconds: float) -> str:
     """Format a duration as milliseconds with three digits, without the unit."""
     ms = 1e3 * seconds
@@ -64,8 +80,8 @@ def format_percent(fraction: float | None) -> str:
 def format_bytes(count: float | None) -> str:
     """Format a number of bytes with three digits and a decimal unit.
 
-    >>> format_bytes(115752), format_bytes(0), format_bytes(None)
-    ('116 kB', '0 B', '–')
+    >>> format_bytes(115752), format_bytes(2.8e12), format_bytes(0), format_bytes(None)
+    ('116 kB', '2,800 GB', '0 B', '–')
     """
     if count is None:
         return MISSING_VALUE
@@ -73,7 +89,7 @@ def format_bytes(count: float | None) -> str:
         if count < 999.5:
             return f"{count:.3g} {unit}"
         count /= 1000
-    return f"{count:.3g} GB"
+    return f"{count:.3g} GB" if count < 999.5 else f"{count:,.0f} GB"
 
 
 def format_rounded_percent(fraction: float) -> str:

@@ -1,4 +1,4 @@
-"""The progress bar of trainings, studies and sweeps."""
+"""The progress bar of trainings, studies, sweeps and calibrations."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ class ProgressBar(Progress):
     ``options`` are those of rich's `Progress`.
     """
 
-    def __init__(self, console: Console, total: int | None, *columns: ProgressColumn, **options: Any) -> None:
+    def __init__(self, console: Console, total: float | None, *columns: ProgressColumn, **options: Any) -> None:
         options.setdefault("disable", not console.is_terminal or console.is_dumb_terminal)
         description = TextColumn("{task.description}", markup=False)
         super().__init__(BarColumn(bar_width=20), *columns, description, console=console, transient=True, **options)

@@ -22,6 +22,7 @@ from manyhands._internal.host import cpus, futex, memory_file, system
 from manyhands._internal.host.quota import get_shm_space, get_usable_memory_B, read_cpu_quota, read_memory_limit_B
 from manyhands._internal.records import to_plain
 from manyhands._internal.reports.document import Definitions, Document, Element, Section
+from manyhands._internal.reports.formatting import format_bytes
 from manyhands.communication import get_transport
 from manyhands.communication.transports import choose_default_transport, list_process_transports, transports
 from manyhands.communication.transports.mpi import mpiexec
@@ -194,15 +195,15 @@ def _check_memory() -> Iterator[DoctorFinding]:
         memory = psutil.virtual_memory()
     except OSError:  # /proc is not mounted
         if usable_B := get_usable_memory_B():
-            yield DoctorFinding("memory", _format_gb(usable_B))
+            yield DoctorFinding("memory", format_bytes(usable_B))
     else:
-        yield DoctorFinding("memory", f"{_format_gb(memory.available)} free of {_format_gb(memory.total)}")
+        yield DoctorFinding("memory", f"{format_bytes(memory.available)} free of {format_bytes(memory.total)}")
     if limit_B := read_memory_limit_B():
-        yield DoctorFinding("memory limit", f"{_format_gb(limit_B)} by the control group")
+        yield DoctorFinding("memory limit", f"{format_bytes(limit_B)} by the control group")
     if room := get_shm_space():
         cure = "if you use them in a container: docker run --shm-size 1g" if room.total_B <= SMALL_SHM_B else ""
         yield DoctorFinding(
-            "/dev/shm", f"{_format_gb(room.free_B)} free, for MPI and for processes that fetch samples", cure=cure
+            "/dev/shm", f"{format_bytes(room.free_B)} free, for MPI and for processes that fetch samples", cure=cure
         )
 
 
@@ -228,10 +229,6 @@ def _check_memfd() -> DoctorFinding:
             cure=f"only the shared transport needs it; {choose_default_transport()} is used instead",
         )
     return DoctorFinding("memfd", "available", ok=True)
-
-
-def _format_gb(value: float) -> str:
-    return f"{value / 1e9:.3g} GB"
 
 
 # -- transports --------------------------------------------------------------------------------------------------------

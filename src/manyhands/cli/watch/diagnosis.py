@@ -9,7 +9,7 @@ import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from manyhands._internal.reports.formatting import format_count, format_rounded_percent, format_seconds
+from manyhands._internal.reports.formatting import format_count, format_duration, format_rounded_percent, format_seconds
 from manyhands.cli.watch.snapshot import RunSnapshot, WorkerRow, compute_stall_s, sum_training_s
 from manyhands.training.logging.status_files import AttemptRecord
 
@@ -199,19 +199,3 @@ def _name_workers(named: Sequence[WorkerRow], rows: Sequence[WorkerRow]) -> str:
     more = f" and {len(named) - MAX_NAMED_WORKERS} more" if len(named) > MAX_NAMED_WORKERS else ""
     has_host = len({row.host for row in named}) == 1 < len({row.host for row in rows})
     return f"worker{'s' * (len(named) > 1)} {ranks}{more}{f' on {named[0].host}' * has_host}"
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration in its one or two largest units.
-
-    >>> format_duration(0.42), format_duration(42), format_duration(200), format_duration(7300), format_duration(3e5)
-    ('0.4 s', '42 s', '3 min 20 s', '2 h 1 min', '3 d 11 h')
-    """
-    if seconds < 10:
-        return f"{seconds:.1f} s"
-    minutes, rest = divmod(round(min(seconds, 1e12)), 60)
-    hours, minutes = divmod(minutes, 60)
-    days, hours = divmod(hours, 24)
-    if days or hours:
-        return f"{days:,} d {hours} h" if days else f"{hours} h {minutes} min"
-    return f"{minutes} min {rest} s" if minutes else f"{rest} s"

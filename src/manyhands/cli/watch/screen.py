@@ -8,10 +8,17 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from manyhands._internal.records import to_plain
-from manyhands._internal.reports.formatting import MISSING_VALUE, format_bytes, format_count, format_ms, format_optional
+from manyhands._internal.reports.formatting import (
+    MISSING_VALUE,
+    format_bytes,
+    format_count,
+    format_duration,
+    format_ms,
+    format_optional,
+)
 from manyhands._internal.reports.table import Table
 from manyhands._internal.reports.text_plot import plot_curve
-from manyhands.cli.watch.diagnosis import RunDiagnosis, format_duration
+from manyhands.cli.watch.diagnosis import RunDiagnosis
 from manyhands.cli.watch.snapshot import ENDED_STATES, RunSnapshot, WorkerRow, is_number
 from manyhands.errors import escape_controls
 

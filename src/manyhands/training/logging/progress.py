@@ -14,6 +14,7 @@ from typing import Self, SupportsFloat
 
 from rich.console import Console
 
+from manyhands._internal.reports.formatting import format_duration
 from manyhands._internal.reports.progress_bar import ProgressBar
 
 logger = logging.getLogger(__name__)
@@ -102,7 +103,7 @@ class Progress:
         elapsed_s = max(now - then, 1e-9)
         left_s = (self._total - step) * elapsed_s / max(step - step_then, 1e-9)
         state = self._format_status(step, epoch, float(loss), (samples - samples_then) / elapsed_s)
-        text = f"{state}  {_format_duration(left_s)} left" if self._total and step > step_then else state
+        text = f"{state}  {format_duration(left_s)} left" if self._total and step > step_then else state
         if self._bar.disable:
             self._print_line(text)
         else:
@@ -117,7 +118,7 @@ class Progress:
                 None if math.isfinite(float(loss)) else float(loss)
             )  # one batch's loss would be taken for the result
             status = self._format_status(step, epoch, shown, samples / elapsed_s)
-            self._print_line(f"{status}  {_format_duration(elapsed_s)} taken")
+            self._print_line(f"{status}  {format_duration(elapsed_s)} taken")
 
     def _format_status(self, step: int, epoch: int, loss: float | None, samples_per_s: float) -> str:
         of_epochs = "" if self._epochs is None else f"/{self._epochs}"
@@ -156,9 +157,3 @@ class SampleProgress(Progress):
 def format_rate(rate: float) -> str:
     """Format a speed as an integer, or with two digits if it is low."""
     return f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
-
-
-def _format_duration(seconds: float) -> str:
-    minutes, rest = divmod(round(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    return f"{hours}:{minutes:02}:{rest:02}"

@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 
 from torch import nn
 
+from manyhands._internal.reports.formatting import format_seconds
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.state import Shape, VectorLayout
 from manyhands.communication.compression.compressor import Compressor, parse_compressor
@@ -268,26 +269,22 @@ def _explain_no_compression(best: CompressorCost, dense: CompressorCost, where: 
     ratio = best.seconds / dense.seconds if dense.seconds else math.inf
     verdict = f"takes {ratio:.2g} times as long" if ratio > 1 else f"saves less than {MIN_TIME_SAVING:.0%}"
     return (
-        f"compress=auto takes none: {where} an exchange takes {_format_seconds(dense.seconds)} uncompressed. The "
-        f"fastest compressor, {best.compress}, {verdict}: {_format_seconds(best.seconds)} "
-        f"({_format_seconds(best.coding_s)} of it compressing and decompressing)"
+        f"compress=auto takes none: {where} an exchange takes {format_seconds(dense.seconds)} uncompressed. The "
+        f"fastest compressor, {best.compress}, {verdict}: {format_seconds(best.seconds)} "
+        f"({format_seconds(best.coding_s)} of it compressing and decompressing)"
     )
 
 
 def _explain_compression(
     best: CompressorCost, dense: CompressorCost, others: Sequence[CompressorCost], where: str
 ) -> str:
-    second = "".join(f"; with {o.compress} it takes {_format_seconds(o.seconds)}" for o in others)
+    second = "".join(f"; with {o.compress} it takes {format_seconds(o.seconds)}" for o in others)
     return (
-        f"compress=auto takes {best.compress}: {where} an exchange takes {_format_seconds(best.seconds)} "
-        f"({_format_seconds(best.coding_s)} of it compressing and decompressing) instead of "
-        f"{_format_seconds(dense.seconds)}{second}. A worker sends {best.sent_B:,} bytes instead of {dense.sent_B:,} "
+        f"compress=auto takes {best.compress}: {where} an exchange takes {format_seconds(best.seconds)} "
+        f"({format_seconds(best.coding_s)} of it compressing and decompressing) instead of "
+        f"{format_seconds(dense.seconds)}{second}. A worker sends {best.sent_B:,} bytes instead of {dense.sent_B:,} "
         f"(payloads: {best.route})"
     )
-
-
-def _format_seconds(seconds: float) -> str:
-    return f"{seconds:.3g} s" if seconds >= 1 else f"{1e3 * seconds:.3g} ms"
 
 
 # -- what links take ---------------------------------------------------------------------------------------------------

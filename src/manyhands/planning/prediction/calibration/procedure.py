@@ -18,9 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.progress import TextColumn, TimeElapsedColumn
 
 from manyhands._internal.host import cpus
+from manyhands._internal.reports.progress_bar import ProgressBar
 from manyhands._internal.timing import HostSpeed
 from manyhands.communication import get_transport, transports
 from manyhands.communication.transports import choose_process_transport, list_measurable_transports
@@ -145,15 +146,9 @@ def _report_progress(console: Console | None, began: float, limit_s: float) -> I
     if console is None or not console.is_terminal or console.is_dumb_terminal:
         yield write_line
         return
-    columns = (
-        BarColumn(bar_width=20),
-        TimeElapsedColumn(),
-        TextColumn(f"of {limit_s:.0f} s at most"),
-        TextColumn("{task.description}", markup=False),
-    )
-    with Progress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False) as bar:
-        task = bar.add_task("", total=limit_s)
-        yield lambda text: bar.update(task, completed=min(time.monotonic() - began, limit_s), description=text)
+    columns = TimeElapsedColumn(), TextColumn(f"of {limit_s:.0f} s at most")
+    with ProgressBar(console, limit_s, *columns, redirect_stdout=False, redirect_stderr=False) as bar:
+        yield lambda text: bar.show(completed=min(time.monotonic() - began, limit_s), description=text)
 
 
 class _CalibrationRun:

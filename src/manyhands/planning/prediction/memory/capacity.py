@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import torch
 from torch import nn
 
+from manyhands._internal.reports.formatting import format_bytes
 from manyhands.errors import BadInput, Problem
 from manyhands.planning.cluster import Cluster
 from manyhands.planning.prediction.context import PredictionContext
@@ -50,8 +51,8 @@ def find_state_problem(state_B: float, cluster: Cluster, margin: float) -> Probl
     if state_B <= room_B * (1 - margin):
         return None
     return Problem(
-        f"{_format_bytes(state_B)} for a worker's parameters, gradients and optimizer state",
-        f"there is {_format_bytes(room_B)}, of which {margin:.0%} stays free.",
+        f"{format_bytes(state_B)} for a worker's parameters, gradients and optimizer state",
+        f"there is {format_bytes(room_B)}, of which {margin:.0%} stays free.",
         "Divide the model among more workers.",
     )
 
@@ -134,8 +135,8 @@ def _describe_shortfall(
     if needed_B <= usable_B:
         return None
     return Problem(
-        f"{_format_bytes(needed_B)} for {needed_for}",
-        f"there is {_format_bytes(room_B)}, of which {margin:.0%} stays free: {_format_bytes(needed_B - usable_B)} too "
+        f"{format_bytes(needed_B)} for {needed_for}",
+        f"there is {format_bytes(room_B)}, of which {margin:.0%} stays free: {format_bytes(needed_B - usable_B)} too "
         "much.",
         f"{_describe_largest_part(largest)} Use a smaller batch, recompute=True in a pipeline, a higher "
         "shard (up to 3), or sgd instead of adam.",
@@ -154,14 +155,7 @@ def _describe_largest_part(worker: WorkerMemory) -> str:
         for name in ("parameters", "gradients", "optimizer", "activations", "buffers", "data", "process")
     }
     name = max(parts, key=lambda part: parts[part])
-    return f"Most of it: {name}, {_format_bytes(parts[name])}."
-
-
-def _format_bytes(size_B: float) -> str:
-    for unit, scale in (("GB", 1e9), ("MB", 1e6)):
-        if size_B >= scale:
-            return f"{size_B / scale:.1f} {unit}"
-    return f"{size_B / 1e3:.0f} kB"
+    return f"Most of it: {name}, {format_bytes(parts[name])}."
 
 
 # -- gpu ---------------------------------------------------------------------------------------------------------------

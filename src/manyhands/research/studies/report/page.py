@@ -21,7 +21,7 @@ from manyhands._internal.reports.document import (
     Sentences,
     SideBySide,
 )
-from manyhands._internal.reports.formatting import format_count
+from manyhands._internal.reports.formatting import format_count, format_duration
 from manyhands._internal.reports.html import Page, PageFrame, render_page
 from manyhands._internal.reports.table import Table
 from manyhands.research.studies.grid import FactorGrid, Study
@@ -251,14 +251,7 @@ def describe_runs(rows: Sequence[Row]) -> str:
         return "none"
     counts = {status: sum(row.status == status for row in rows) for status in ("done", "failed", "refused")}
     text = ", ".join(f"{count:,} {status}" for status, count in counts.items() if count)
-    return f"{text}; {_format_duration(sum(row.seconds for row in rows))} in all"
-
-
-def _format_duration(seconds: float) -> str:
-    if seconds < 90:
-        return f"{seconds:.0f} s"
-    minutes = round(seconds / 60)
-    return f"{minutes} min" if minutes < 100 else f"{minutes // 60} h {minutes % 60} min"
+    return f"{text}; {format_duration(sum(row.seconds for row in rows))} in all"
 
 
 def _format_range(values: Sequence[float]) -> str:
