@@ -16,10 +16,8 @@ MODULES = [mh, *filter(inspect.ismodule, (getattr(mh, name) for name in mh.__all
 
 
 def find_typed_exports(module):
-    """Return the objects that a module, or its stub, exports to type checkers by ``import name as name``."""
-    source = Path(module.__file__)
-    stub = source.with_suffix(".pyi")
-    tree = ast.parse((stub if stub.exists() else source).read_text(encoding="utf-8"))
+    """Return the objects that a module exports to type checkers by ``import name as name``."""
+    tree = ast.parse(Path(module.__file__).read_text(encoding="utf-8"))
     return {
         alias.name: getattr(importlib.import_module(node.module), alias.name)
         for node in ast.walk(tree)
@@ -36,7 +34,7 @@ def test_star_import_gives_exactly_all(module):
     assert sorted(namespace.keys() - {"__builtins__"}) == sorted(module.__all__)
 
 
-@pytest.mark.parametrize("module", [mh, mh.strategies, mh.compressors, mh.operators], ids=lambda m: m.__name__)
+@pytest.mark.parametrize("module", [mh, mh.strategies, mh.compressors, mh.operators, mh.data], ids=lambda m: m.__name__)
 def test_type_checkers_see_the_lazy_exports(module):
     exports = {name: getattr(module, name) for name in module.__all__ if name != "__version__"}
     assert find_typed_exports(module) == exports

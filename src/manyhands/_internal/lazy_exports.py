@@ -10,7 +10,7 @@ def export_lazily(module_name: str, paths: Iterable[str]) -> None:
     """Make a module export the given paths (``module:name`` or a module), each imported on first use, by setting its
     ``__all__``, ``__getattr__`` and ``__dir__``.
 
-    Type checkers cannot follow this, so the module also imports these names under ``TYPE_CHECKING`` or in a stub.
+    Type checkers cannot follow this, so the module also imports these names under ``TYPE_CHECKING``.
     """
     path_by_name = {path.replace(":", ".").rpartition(".")[2]: path for path in paths}
     namespace = vars(sys.modules[module_name])
