@@ -122,6 +122,14 @@ def verify_programs():
     walker.table_listeners.append(table_verifier.verify)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _own_state_home(tmp_path_factory):
+    """Keep the private files of detached runs out of the user's home folder."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        yield
+
+
 @pytest.fixture
 def undrawn(monkeypatch):
     """Replace charts by empty SVG, for tests that only inspect a study's rows: each drawing takes 0.2 s."""

@@ -13,6 +13,7 @@ import pytest
 
 from manyhands import cli
 from manyhands._internal.host.socket_paths import find_socket_dir
+from manyhands.launch.hosts.detached import DetachedRun
 from tests.launch.hosts.fake_ssh import FakeHosts, mock_ranks, write_files
 from tests.waiting import wait_until
 
@@ -43,6 +44,12 @@ except KeyboardInterrupt:
     Path(f"out/model-{{RANK}}").write_text("interrupted")
     raise
 """
+
+
+@pytest.fixture
+def state_home(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    return tmp_path / "state"
 
 
 @pytest.fixture
@@ -89,6 +96,10 @@ def attached(hosts, stage):
             process.kill()
 
 
+def list_tokens():
+    return [host["token"] for host in DetachedRun(Path("out"), "attach").read()["hosts"]]
+
+
 def read_results():
     return {path.name: path.read_text() for path in Path("out").glob("[!.]*") if path.is_file()}
 
@@ -100,7 +111,6 @@ DONE = {"model-0": "done", "model-1": "done", "train.log": "one\ntwo\n"}
 def test_a_run_that_has_ended_alone_leaves_nothing_running_and_is_fetched(hosts, capfd, names, monkeypatch):
     start(hosts, names=names)
     assert "manyhands attach out" in capfd.readouterr().err
-    assert Path("out/.manyhands-detached.json").stat().st_mode & 0o077 == 0
     finish_alone(hosts)
     with monkeypatch.context() as elsewhere:
         elsewhere.chdir("..")
@@ -108,7 +118,40 @@ def test_a_run_that_has_ended_alone_leaves_nothing_running_and_is_fetched(hosts,
     assert (capfd.readouterr().out, read_results(), list_processes(hosts)) == ("one 0\ntwo 0\n", DONE, [])
     assert cli.main(["attach", "out"]) == cli.main(["stop", "out"]) == 0
     assert "the run has ended" in capfd.readouterr().err
-    assert "token" not in Path("out/.manyhands-detached.json").read_text()
+
+
+@pytest.mark.wide
+def test_secrets_stay_out_of_the_runs_folder_and_still_reach_a_restart(hosts, state_home, monkeypatch, capfd):
+    check = "import manyhands\nassert (os.environ['KEY'][2:], os.environ['TYPED'][2:]) == ('same-a', 'same-b')"
+    write_files({"job.py": SCRIPT.format(imports=check)})
+    monkeypatch.setenv("KEY", "sesame-a")
+    words = ["--hosts", "a:1,b:1", "--out", "out", "--detach", "--env", "KEY", "--env", "TYPED=sesame-b"]
+    assert cli.main(["run", *words, "job.py", "kill"]) == 0
+    (private,) = state_home.glob("manyhands/*")
+    assert private.stat().st_mode & 0o077 == 0
+    stored = b"".join(path.read_bytes() for path in Path("out").rglob("*") if path.is_file()).decode()
+    assert not [secret for secret in ("sesame", *list_tokens()) if secret in stored]
+    monkeypatch.delenv("KEY")
+    with monkeypatch.context() as other_user:
+        other_user.setenv("XDG_STATE_HOME", str(state_home / "other"))
+        assert cli.main(["attach", "out"]) == 2
+        assert "Only the user and the machine" in capfd.readouterr().err
+    write_files({hosts.homes / name: "" for name in ("fail", "one", "two")})
+    assert cli.main(["attach", "out"]) == 0
+    assert "two 1" in capfd.readouterr().out
+    assert not list(state_home.glob("manyhands/*"))
+
+
+@pytest.mark.wide
+def test_a_record_that_holds_its_secrets_itself_is_taken_up(hosts, state_home):
+    start(hosts)
+    record, (private,) = Path("out/.manyhands-detached.json"), state_home.glob("manyhands/*")
+    record.write_text(
+        json.dumps({"protocol": json.loads(record.read_text())["protocol"]} | json.loads(private.read_text()))
+    )
+    private.unlink()
+    finish_alone(hosts)
+    assert (cli.main(["attach", "out"]), read_results()) == (0, DONE)
 
 
 @slow
@@ -167,8 +210,8 @@ def test_other_runs_keep_out_and_the_results_outlast_a_reboot(hosts, capfd):
     finish_alone(hosts)
     write_files({"other.py": "open('second/result', 'w')"})
     assert cli.main(["run", "--hosts", "a:1,b:1", "--out", "second", "other.py"]) == 0
-    for host in json.loads(Path("out/.manyhands-detached.json").read_text())["hosts"]:
-        shutil.rmtree(Path(find_socket_dir(), f"mh-agent-{host['token']}"))
+    for token in list_tokens():
+        shutil.rmtree(Path(find_socket_dir(), f"mh-agent-{token}"))
     assert cli.main(["attach", "out"]) == 1
     assert "no longer know how the run has ended" in capfd.readouterr().err
     assert (read_results(), list_processes(hosts)) == (DONE, [])
@@ -219,8 +262,7 @@ def test_a_host_that_cannot_be_reached_is_not_taken_for_done(hosts, capfd, comma
 def test_one_rebooted_host_is_not_taken_for_done_but_its_files_are_fetched(hosts):
     start(hosts)
     finish_alone(hosts)
-    first = json.loads(Path("out/.manyhands-detached.json").read_text())["hosts"][0]
-    shutil.rmtree(Path(find_socket_dir(), f"mh-agent-{first['token']}"))
+    shutil.rmtree(Path(find_socket_dir(), f"mh-agent-{list_tokens()[0]}"))
     assert (cli.main(["attach", "out"]), read_results()) == (1, DONE)
 
 

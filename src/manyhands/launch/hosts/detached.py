@@ -2,12 +2,16 @@
 
 The hosts treat the command's absence as an outage without an end. Another command continues their sessions, and they
 repeat the notices of the present attempt. So the record needs only what was known when that attempt began.
+
+That includes the secrets of the sessions and the values of ``--env``. A run's folder gets committed and shared, so the
+record there only names a private file in the user's home folder.
 """
 
 import contextlib
 import dataclasses
 import json
 import os
+import secrets
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -41,6 +45,7 @@ class DetachedRun:
         self._lock = -1
         self._leave_at: float | None = None
         self._mirrored: object = None
+        self._private_name = secrets.token_hex(16)
 
     def try_lock(self) -> bool:
         """Become the one command that follows the run, if no other is."""
@@ -71,18 +76,23 @@ class DetachedRun:
         return self.purpose == "start" and (is_training or time.monotonic() > self._leave_at)
 
     def store(self, state: Mapping[str, Any]) -> None:
-        """Write the record at the start of an attempt. It has the secrets of the sessions, and of ``--env``."""
-        self._write(_RECORD, {"protocol": PROTOCOL, "folder": os.getcwd(), "loop": self.loop, **state})
+        """Write the record at the start of an attempt."""
+        self._private_file.parent.mkdir(0o700, parents=True, exist_ok=True)
+        _write(self._private_file, {"folder": os.getcwd(), "loop": self.loop, **state})
+        _write(self.out / _RECORD, {"protocol": PROTOCOL, "private": self._private_name})
 
     def store_mirror(self, versions: Mapping[str, Any]) -> None:
         """Write the versions of the files in the run's folder, which would otherwise seem to be the user's changes."""
         if versions != self._mirrored:
-            self._write(_MIRROR, versions)
+            _write(self.out / _MIRROR, versions)
             self._mirrored = dict(versions)
 
     def store_end(self, status: int, cause: str) -> None:
         """Replace the record by how the run has ended, once its results are here."""
-        self._write(_RECORD, {"status": status, "cause": cause})
+        try:
+            _write(self.out / _RECORD, {"status": status, "cause": cause})
+        finally:
+            self._private_file.unlink(missing_ok=True)
         for name in (_MIRROR, _STOP, _LOCK):
             (self.out / name).unlink(missing_ok=True)
 
@@ -111,13 +121,29 @@ class DetachedRun:
             raise BadInput(f"The record of the detached run, {self.out / _RECORD}, cannot be read: {e}") from None
         if record.get("protocol") != PROTOCOL:
             raise BadInput(f"Another version of manyhands has started the run in {self.out}. Use that one.")
-        return record
+        if "private" not in record:  # earlier releases kept all in the run's folder
+            return record
+        self._private_name = os.path.basename(str(record["private"]))
+        try:
+            return record | dict(json.loads(self._private_file.read_bytes()))
+        except (OSError, ValueError, TypeError) as e:
+            if "status" in (ended := json.loads((self.out / _RECORD).read_bytes())):  # by another command, just now
+                return dict(ended)
+            raise BadInput(
+                f"Only the user and the machine that have started the run in {self.out} can take it up, by a file that "
+                f"cannot be read here: {e}"
+            ) from None
 
-    def _write(self, name: str, document: Mapping[str, Any]) -> None:
-        with files.atomic_path(self.out / name) as path:
-            path.touch()
-            path.chmod(0o600)
-            path.write_text(json.dumps(document, default=os.fspath))
+    @property
+    def _private_file(self) -> Path:
+        root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
+        return Path(root, "manyhands", f"detached-{self._private_name}.json")
+
+
+def _write(file: Path, document: Mapping[str, Any]) -> None:
+    with files.atomic_path(file) as path:
+        path.touch(0o600)
+        path.write_text(json.dumps(document, default=os.fspath))
 
 
 def claim_folder(out: Path) -> None:
