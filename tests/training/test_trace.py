@@ -12,6 +12,7 @@ import manyhands as mh
 from manyhands.communication.counting import CommContext
 from manyhands.errors import BadInput
 from manyhands.parallel.partitions.pipeline.scheduling.one_f_one_b import one_f_one_b
+from manyhands.training.logging import trace
 from manyhands.training.logging.trace_recorder import TraceRecorder, _TracingCounters, flatten_spans
 
 KINDS = {"compute", "update", "fetch", "communicate", "wait", "strategy", "evaluate", "checkpoint"}
@@ -90,6 +91,23 @@ def test_unwritable_trace_path_is_rejected_before_workers_start(tmp_path):
         mh.train(task, mh.Plan(workers=2), trace=tmp_path / "no" / "trace.json")
     with pytest.raises(BadInput, match="is a folder"):
         mh.train(task, mh.Plan(workers=2), trace=tmp_path)
+
+
+@pytest.mark.parametrize("content", [b'{"traceEvents": []}', b"\xff\x00 weights"])
+def test_a_trace_replaces_only_an_earlier_trace(tmp_path, content):
+    (file := tmp_path / "trace.json").write_bytes(content)
+    task = mh.Task(data="digits", steps=1)
+    for use in (
+        lambda: mh.train(task, mh.Plan(workers=1), trace=file),
+        lambda: mh.simulate(task, mh.Plan(workers=2), compute_s=0.01, trace=file),
+        lambda: trace.write(file, [], [0]),  # a file that has appeared during the run
+    ):
+        with pytest.raises(BadInput, match="is no trace"):
+            use()
+        assert file.read_bytes() == content
+    file.unlink()
+    trace.write(file, [], [0])
+    assert {event["args"]["step"] for event in traced(tmp_path, workers=1)[1]} >= {1, 2, 3}
 
 
 def test_wait_of_an_operation_is_drawn_first():

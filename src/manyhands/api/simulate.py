@@ -17,6 +17,7 @@ from manyhands.engine.native import stop_native_engine
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.tasks.data.stream import SampleStream
+from manyhands.training.logging.trace import check_replaceable
 from manyhands.training.plan import Plan
 from manyhands.training.plan.partitioning import build_cut
 from manyhands.training.task import Task
@@ -84,6 +85,8 @@ def simulate(
         traced=trace is not None,
         exact=exact,
     )
+    if trace is not None:
+        check_replaceable(Path(trace))
     target = cluster if isinstance(cluster, Cluster) else load(cluster)
     plan = fit_plan_to_hosts(plan or Plan(), target)
     if not sizes:

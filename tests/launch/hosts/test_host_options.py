@@ -179,6 +179,18 @@ def test_a_resumed_run_finds_the_data_that_it_has_stored_with_a_hosts_path():
     assert checks.spread_workers([None, None], [16, 8], request) == [5, 2]
 
 
+def test_the_arguments_that_messages_repeat_have_no_value_of_a_variable():
+    job, _ = build("train", "--env", "A=one=1", "--env=B=two\n2", "--epochs=3")
+    assert job.arguments == ("--env", "A", "--env=B", "--epochs=3")
+    assert (job.variables["A"], job.variables["B"]) == ("one=1", "two\n2")
+
+
+def test_a_trace_from_the_hosts_does_not_replace_a_file_here():
+    Path("notes.json").write_text("[1]")
+    with pytest.raises(BadInput, match="is no trace"):
+        build("train", "--trace", "notes.json")
+
+
 def test_outputs_in_the_current_folder_lie_in_each_working_folder():
     job, _ = build("train", f"--out={Path.cwd()}/runs/a", "--trace", "../trace.json")
     assert (job.out, job.outputs) == (Path("runs/a"), (Path("../trace.json").resolve(),))

@@ -43,6 +43,7 @@ from manyhands.launch.script.launcher import check_program, list_python_options
 from manyhands.scripts.run.source import ScriptSource, check_script
 from manyhands.scripts.sweep.sweep import ScriptSweep
 from manyhands.tasks.data.user_files.spec import is_path, parse_file_spec
+from manyhands.training.logging.trace import check_replaceable
 from manyhands.training.task import Task
 
 log = logging.getLogger(__name__)
@@ -74,6 +75,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
     options = vars(args)
     script_words = list(options.get("arguments", ()))
     own_words = _remove_hosts(words[words.index(args.command) + 1 : len(words) - len(script_words)])
+    own_words = _remove_variable_values(own_words)
     if "cluster" in options:
         raise BadInput("--cluster with --hosts: the first describes machines, the second measures them. Choose one.")
     grace_s = _read_grace_s(options)
@@ -97,6 +99,8 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
     if "data" not in options and isinstance(data := task.get("data"), str) and (spec := _localize_data(data)):
         options["data"] = spec  # a path in a file cannot be replaced for each host
         own_words += ["--data", spec]
+    if "trace" in options:  # rank 0 may not see the file here, which its own replaces
+        check_replaceable(Path(options["trace"]))
     written = {name: Path(options[name]) for name in ("out", "trace") if name in options}
     placed = {name: _place_output(path) for name, path in written.items()}
     out = placed.pop("out", None) if args.command != "calibrate" else None
@@ -179,6 +183,14 @@ def list_unsent_files(job: HostJob) -> list[str]:
 def _remove_hosts(words: Sequence[str]) -> list[str]:
     pairs = itertools.pairwise(["", *words])
     return [word for before, word in pairs if "--hosts" not in (before, word.partition("=")[0])]
+
+
+def _remove_variable_values(words: Sequence[str]) -> list[str]:
+    """Leave only the names in ``--env``. Messages repeat the arguments, and the run's folder keeps some messages."""
+    return [
+        word.partition("=")[0] if before == "--env" else re.sub(r"(?s)^(--env=\w+)=.*", r"\1", word)
+        for before, word in itertools.pairwise(["", *words])
+    ]
 
 
 def _read_tables(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -7,6 +7,7 @@ In a pipeline, ``1F0`` means stage 1, forward, micro-batch 0.
 """
 
 import json
+import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -26,6 +27,8 @@ SPAN_COLORS = {
     "evaluate": "rail_idle",
     "checkpoint": "rail_load",
 }
+#: How each of our traces begins. Other files are never replaced.
+_START = '{"displayTimeUnit": "ms",\n"otherData": '
 
 
 class TraceSpan(NamedTuple):
@@ -48,9 +51,10 @@ def write(
     said: Mapping[str, Any] | None = None,
 ) -> None:
     """Write a trace file, with ``said`` as its metadata. Raises `BadInput` if it cannot be written."""
+    check_replaceable(file)
     try:
         with open(file, "w", encoding="utf-8") as out:
-            out.write('{"displayTimeUnit": "ms",\n"otherData": ' + json.dumps(dict(said or {})))
+            out.write(_START + json.dumps(dict(said or {})))
             out.write(',\n"traceEvents": [\n')
             for i, event in enumerate(_iter_events(spans, workers, title)):
                 out.write((",\n" if i else "") + json.dumps(event))
@@ -61,6 +65,7 @@ def write(
 
 def check_writable(file: Path) -> None:
     """Check before a run that its trace can be written at the end; raises `BadInput` if not."""
+    check_replaceable(file)
     try:
         if file.is_dir():
             raise BadInput(f"--trace {file} is a folder: name a file in it, e.g. {file / 'trace.json'}.")
@@ -69,6 +74,19 @@ def check_writable(file: Path) -> None:
         open(file, "a").close()
     except OSError as e:
         raise BadInput(f"--trace {file} cannot be written: {e.strerror or e}. Name another file.") from None
+
+
+def check_replaceable(file: Path) -> None:
+    """Raise `BadInput` if ``file`` has any other content than an earlier trace."""
+    if not os.path.isfile(file):
+        return
+    try:
+        with open(file, encoding="utf-8", errors="replace") as earlier:
+            start = earlier.read(len(_START))
+    except OSError as e:
+        raise BadInput(f"--trace {file} exists, and cannot be read: {e.strerror or e}. Name another file.") from None
+    if start not in ("", _START):
+        raise BadInput(f"--trace {file} exists, and is no trace of manyhands. Move it away, or name another file.")
 
 
 def _iter_events(spans: Iterable[TraceSpan], workers: Iterable[int], title: str) -> Iterator[dict[str, Any]]:
