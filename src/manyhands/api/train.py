@@ -25,7 +25,6 @@ from manyhands.api.tasks.metric_checks import (
     probe_metrics,
 )
 from manyhands.api.tasks.parsed_file import parse_on_one_rank
-from manyhands.api.tasks.resumed_data import describe_other_data
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.launch import environment
@@ -37,6 +36,7 @@ from manyhands.training.attribute_changes import compute_digests
 from manyhands.training.callbacks import check_callbacks
 from manyhands.training.checkpoints import migrations
 from manyhands.training.checkpoints.checkpoint import check_model_storable
+from manyhands.training.checkpoints.data_checksums import check_same_samples
 from manyhands.training.job import TrainRequest
 from manyhands.training.logging import trackers
 from manyhands.training.plan import Plan, ResolvedPlan
@@ -167,8 +167,8 @@ def train(
         planner.complete()
         for note in migrations.describe_restored(task, plan, inherited) if inherited else ():
             decision.note(note)
-        if stored is not None and (other_data := describe_other_data(migrations.read_run(stored)[0], splits)):
-            decision.note(other_data)
+        if folder is not None and stored is not None:
+            check_same_samples(folder, splits, stored)
         best_metric = keep_best or ("test_loss" if patience else None)
         needs_metrics = best_metric is not None or task.metrics is not None or task.target_accuracy is not None
         expected = probe_metrics(task, model, splits) if needs_metrics else MetricProbe()

@@ -261,14 +261,6 @@ def test_recipe_keeps_all_that_is_not_named(table, tmp_path, capsys):
     assert (own.optimizer, own.batch_size, own.schedule[-14:]) == ("sgd(lr=0.1)", 32, "total_iters=3)")
 
 
-def test_a_resume_on_other_tensors_is_reported(run):
-    def resume(offset, steps):
-        data = torch.arange(40.0).view(20, 2) + offset, torch.arange(20) % 2
-        return any("other values" in note for note in train(run, data=data, steps=steps, resume=steps > 1).notes)
-
-    assert [resume(0, 1), resume(0, 2), resume(1, 3)] == [False, False, True]
-
-
 def test_an_unfinished_run_is_reported_and_a_killed_export_is_no_obstacle(table, run, tmp_path, caplog):
     train(run, data=table, **QUICK)
     mh.load(run)

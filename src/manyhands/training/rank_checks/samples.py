@@ -155,7 +155,7 @@ def _compute_checksums(dataset: Any, timeout_s: float) -> Checksums:
     return {str(index): _parse(fields) for index, fields in reads}
 
 
-def _choose_indices(length: int, count: int) -> np.ndarray:
+def choose_indices(length: int, count: int) -> np.ndarray:
     """Return up to ``count`` indices, the same on all hosts. Even spacing could fall in step with periodic labels."""
     if length <= count:
         return np.arange(length)
@@ -174,15 +174,15 @@ def _checksum_stored_tensors(dataset: Any) -> dict[str, Checksum]:
         return {}
     checksums = {}
     for number, column in enumerate(columns):
-        rows = _choose_indices(len(dataset), max(NUM_SAMPLES, MAX_ELEMENTS // max(math.prod(column.shape[1:]), 1)))
+        rows = choose_indices(len(dataset), max(NUM_SAMPLES, MAX_ELEMENTS // max(math.prod(column.shape[1:]), 1)))
         if inner is not dataset:
             rows = np.asarray(dataset.indices, dtype=np.int64)[rows]
-        checksums[f"tensor {number} of the data set"] = _checksum_tensor(column.detach()[torch.from_numpy(rows)])
+        checksums[f"tensor {number} of the data set"] = checksum_tensor(column.detach()[torch.from_numpy(rows)])
     return checksums
 
 
 def _read_chosen_samples(dataset: Any) -> Iterator[tuple[int, dict[str, Checksum]]]:
-    indices = _choose_indices(len(dataset), NUM_SAMPLES).tolist()
+    indices = choose_indices(len(dataset), NUM_SAMPLES).tolist()
     yield from zip(indices, _read_samples(dataset, indices, SAMPLING_S), strict=False)
 
 
@@ -201,7 +201,7 @@ def _checksum_fields(value: Any, field: str) -> Iterator[tuple[str, Checksum]]:
     """Yield the checksum of each tensor, array, number and text in a sample, with the expression that selects it."""
     if isinstance(value, Tensor):
         if value.layout is torch.strided:
-            yield field, _checksum_tensor(value.detach())
+            yield field, checksum_tensor(value.detach())
     elif isinstance(value, str | bytes):
         if not is_path(value):
             data = value.encode(errors="replace") if isinstance(value, str) else value
@@ -218,10 +218,11 @@ def _checksum_fields(value: Any, field: str) -> Iterator[tuple[str, Checksum]]:
     elif isinstance(value, int | float | list | tuple) or hasattr(value, "__array_interface__"):  # images have it, too
         array = np.array(value)
         if array.dtype.kind in "biufc":
-            yield field, _checksum_tensor(torch.from_numpy(array))
+            yield field, checksum_tensor(torch.from_numpy(array))
 
 
-def _checksum_tensor(tensor: Tensor) -> Checksum:
+def checksum_tensor(tensor: Tensor) -> Checksum:
+    """Return a checksum of up to `MAX_ELEMENTS` elements, which rounding does not change beyond its tolerance."""
     text = f"{tensor.dtype}".removeprefix("torch.") + f" {list(tensor.shape)}"
     values = tensor.flatten()[:: max(math.ceil(tensor.numel() / MAX_ELEMENTS), 1)].cpu()
     if values.is_complex():
