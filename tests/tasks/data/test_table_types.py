@@ -13,7 +13,7 @@ from pyarrow import parquet
 
 from manyhands.errors import BadInput
 from manyhands.tasks.data import load
-from manyhands.tasks.data.user_files import dates
+from manyhands.tasks.data.user_files import columns, dates
 from manyhands.tasks.data.user_files.raw_table import TextColumn
 from tests.api.trained.files import write_jsonl
 from tests.tasks.data.test_table_files import CLEAN, HEADER, ROWS, assert_same_samples, encode, format_table, read
@@ -126,3 +126,55 @@ def test_the_types_of_parquet_are_kept(tmp_path):
     splits = write("s", 1)
     assert_same_samples(splits, write("ns", 10**9))
     assert (splits.class_names, splits.description["inputs"][1]["categories"]) == (("neg", "pos"), ["10", "20"])
+
+
+def write_moments(read, moments, **options):
+    return read(format_table([[x.isoformat(), i % 2] for i, x in enumerate(moments)], ["when", "y"]), **options)
+
+
+def list_moments(*hours):
+    """Return ascending moments, which are written in these zones in turn."""
+    first, zones = datetime.datetime(2023, 1, 1, tzinfo=datetime.UTC), [datetime.timedelta(hours=x) for x in hours]
+    return [
+        (first + datetime.timedelta(hours=i)).astimezone(datetime.timezone(zones[i % len(zones)])) for i in range(400)
+    ]
+
+
+@pytest.mark.parametrize(("hours", "local"), [(0, "05T22:30"), (1, "05T23:30"), (5.5, "06T04:00"), (-8, "05T14:30")])
+def test_a_moment_has_the_same_features_in_each_notation(read, encode, hours, local):
+    splits = write_moments(read, list_moments(hours))
+    forms = ("2023-01-05T22:30:00Z", "20230105T223000Z", "2023-01-06 07:30+0900", "2023-01-05 19:00:00 -03:30")
+    found = encode(splits, "\n".join(["when", *forms, ""]))
+    assert torch.equal(found, encode(splits, f"when\n2023-01-{local}\n").expand_as(found))
+
+
+def test_the_hour_is_local_also_in_another_season(read, encode):
+    splits = write_moments(read, list_moments(2, -5))
+    cells = ("08:00+02:00", "08:00-05:00", "08:00+01:00")
+    found = encode(splits, "when\n" + "".join(f"2023-01-05 {cell}\n" for cell in cells))
+    assert (found[:, 1:] == found[0, 1:]).all()
+    hours = (found[:, 0] - found[0, 0]) * splits.description["inputs"][0]["std"] * 24
+    assert hours.tolist() == pytest.approx([0, 7, 1], abs=1e-3)
+
+
+def test_a_split_by_time_tests_on_the_latest_moments(read):
+    moments = list_moments(12, -11)
+    assert write_moments(read, moments, split_by_time="when").test_places.tolist() == list(range(320, 400))
+    earlier = write_moments(read, moments, split_by_time="when", version=5)
+    naive = write_moments(read, [x.replace(tzinfo=None) for x in moments], split_by_time="when")
+    assert_same_samples(earlier, naive)
+    assert earlier.description["inputs"] == naive.description["inputs"]
+
+
+def test_each_category_with_enough_rows_has_a_feature(read, encode, monkeypatch):
+    shops = [f"shop {k}" for k in range(150) for _ in range(30 if k < 140 else 3)]
+    table = format_table([[shop, i, i % 2] for i, shop in enumerate(shops, 7)], ["shop", "x", "y"])
+    splits = read(table, test_fraction=0)
+    found = encode(splits, "shop,x\n" + "".join(f"shop {k},1\n" for k in range(150)))[:, :-1]
+    assert (found[:140] @ found[:140].T).equal(torch.eye(140))
+    assert not found[140:].any()
+    assert "column shop: its 10 rarest categories, in 0.7% of the rows, count as missing" in splits.notes
+    earlier = read(table, test_fraction=0, version=5).description["inputs"][0]
+    assert earlier["categories"] == sorted(f"shop {k}" for k in range(100))
+    monkeypatch.setattr(columns, "_MAX_FURTHER_CELLS", 5 * len(shops))
+    assert read(table, test_fraction=0).inputs == (105 + 1,)

@@ -89,7 +89,7 @@ def _read_moments(
     earlier: Mapping[str, Any] = next((x for x in known.get("inputs", ()) if x.get("column") == name), {})
     column = infer_times(name, cells, options, earlier)
     if column is not None and not column.problem:
-        return column.seconds, True
+        return column.place().moments, True
     if isinstance(cells, np.ndarray):
         return cells, False
     cause = f"{table.locate(name, 0)}, which is neither a date nor a number" if column is None else column.warning

@@ -9,6 +9,7 @@ The result is plain data, for `table_encoder.TableEncoder`. Nothing here imports
 """
 
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -23,8 +24,12 @@ from manyhands.tasks.data.user_files.numbers import MAX_RARE_WORDS
 from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, format_names
 from manyhands.tasks.data.user_files.raw_table import Cells, TextColumn, find_spellings, is_alphabet, list_categories
 
-#: The most frequent categories of a column get a feature each.
-MAX_CATEGORIES = 100
+#: So many of a column's most frequent categories get a feature each, however rare they are.
+_FIRST_CATEGORIES = 100
+#: Any further one needs this many training rows, from which its effect can be learned.
+_MIN_CATEGORY_ROWS = 10
+#: Features are stored densely, so the further ones of a table are limited: in number, and in cells (256 MB).
+_MAX_FURTHER_FEATURES, _MAX_FURTHER_CELLS = 2_000, 2**26
 #: A trend keeps its scale while its range grows by up to this factor. Larger inputs would upset the training.
 _MAX_GROWTH = 5
 _IMAGE_PATH = re.compile(r"(?i)\.(?:png|jpe?g|bmp|gif|tiff?|webp)$")
@@ -89,12 +94,13 @@ def _add_times(found: InputCandidates, name: str, cells: Cells, options: FileOpt
     if times.problem:
         found.omitted[name] = times.problem
         return True
-    span = dates.format_range(np.nanmin(times.seconds), np.nanmax(times.seconds))
+    placed = times.place()
+    span = dates.format_range(np.nanmin(placed.moments), np.nanmax(placed.moments))
     found.notes.append(f"column {name}: {span}{times.remark}")
-    for part in dates.list_parts(times.seconds):
+    for part in dates.list_parts(placed.local):
         entry = {"name": f"{name} ({part})", "column": name, "part": part, **times.notation}
         found.entries.append(entry if part == dates.TIME_PART else entry | {"keep_case": False, "is_numeric": True})
-        found.columns[f"{name} ({part})"] = dates.compute_part(times.seconds, part)
+        found.columns[f"{name} ({part})"] = placed.compute(part)
     return True
 
 
@@ -148,12 +154,23 @@ def _fit_numbers(entry: InputEntry, train: NDArray[np.float64]) -> InputEntry | 
     )
 
 
-def _fit_categories(entry: InputEntry, cells: Cells, rows: NDArray[np.intp]) -> InputEntry | None:
-    counts = list_categories(cells, keep_case=entry["keep_case"]).count(rows)
-    if len(counts) < 2:
-        return None
-    del counts[""]
-    return entry | {"categories": sorted(category for category, _ in counts.most_common(MAX_CATEGORIES))}
+def _choose_categories(counts: Mapping[str, Counter[str]], room: int) -> dict[str, list[str]]:
+    """Return by column the categories that get a feature. The ``room`` for further ones goes to the most frequent."""
+    chosen, further = {}, []
+    for name, of_column in counts.items():
+        ranked = [(category, count) for category, count in of_column.most_common() if category]
+        chosen[name] = [category for category, _ in ranked[:_FIRST_CATEGORIES]]
+        further += [(count, name, x) for x, count in ranked[_FIRST_CATEGORIES:] if count >= _MIN_CATEGORY_ROWS]
+    for _, name, category in sorted(further, reverse=True)[:room]:
+        chosen[name].append(category)
+    return {name: sorted(categories) for name, categories in chosen.items()}
+
+
+def _describe_rare(name: str, counts: Counter[str], chosen: Sequence[str]) -> list[str]:
+    if not (rare := counts.keys() - {"", *chosen}):
+        return []
+    share = sum(counts[category] for category in rare) / counts.total()
+    return [f"column {name}: its {len(rare):,} rarest categories, in {share:.1%} of the rows, count as missing"]
 
 
 def _count_missing(entry: InputEntry, cells: Cells, rows: NDArray[np.intp]) -> int:
@@ -164,19 +181,27 @@ def _count_missing(entry: InputEntry, cells: Cells, rows: NDArray[np.intp]) -> i
 
 
 def fit_inputs(
-    candidates: InputCandidates, rows: NDArray[np.intp], train_rows: NDArray[np.intp]
+    candidates: InputCandidates, rows: NDArray[np.intp], train_rows: NDArray[np.intp], version: int
 ) -> tuple[list[InputEntry], list[str]]:
     """Return the entries of the inputs, from the training rows alone, and notes on all ``rows`` for the user."""
-    inputs, omitted, missing, spelling_notes = [], dict(candidates.omitted), {}, []
+    inputs, omitted, missing, column_notes = [], dict(candidates.omitted), {}, []
+    counts = {
+        x["name"]: list_categories(candidates.columns[x["name"]], keep_case=x["keep_case"]).count(train_rows)
+        for x in candidates.entries
+        if "keep_case" in x
+    }
+    room = min(_MAX_FURTHER_FEATURES, _MAX_FURTHER_CELLS // len(rows)) if version >= 6 else 0
+    categories = _choose_categories(counts, room)
     for entry in candidates.entries:
         name, cells = entry["name"], candidates.columns[entry["name"]]
         if "keep_case" in entry:
-            fitted = _fit_categories(entry, cells, train_rows)
+            fitted = entry | {"categories": categories[name]} if len(counts[name]) > 1 else None
+            column_notes += _describe_rare(name, counts[name], categories[name])
         else:
             fitted = _fit_numbers(entry, np.asarray(cells).take(train_rows))
         if isinstance(cells, TextColumn) and (merged := find_spellings(cells, keep_case=entry["keep_case"])[1]):
             hint = "" if entry["keep_case"] else f" (keep_case=[{name!r}] keeps the letter case)"
-            spelling_notes.append(f"column {name}: {merged}{hint}")
+            column_notes.append(f"column {name}: {merged}{hint}")
         count = _count_missing(entry, cells, rows)
         if fitted is None:
             omitted[name] = "empty" if count == len(rows) else "constant"
@@ -197,7 +222,7 @@ def fit_inputs(
         "left out": left_out,
         "missing values": format_names(f"{name} ({count:,})" for name, count in missing.items() if count) or "none",
     }
-    return inputs, [f"{title}: {names}" for title, names in lists.items() if names] + candidates.notes + spelling_notes
+    return inputs, [f"{title}: {names}" for title, names in lists.items() if names] + candidates.notes + column_notes
 
 
 def extend_times(entry: InputEntry, train: NDArray[np.float64]) -> InputEntry:

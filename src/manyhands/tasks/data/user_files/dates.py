@@ -1,10 +1,11 @@
 """Recognize and read a column of dates or times, and derive the features that a model can learn from.
 
-The clock time counts as it is written; a time zone is ignored.
+The time itself follows the order of the moments, whatever their zones. Month, weekday and hour are those of the local
+clock, since people act by that. `place_times` has the details.
 """
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,7 +24,7 @@ _MIN_SPANS = {TIME_PART: 0, "month": 330, "weekday": 14, "hour": 0}
 _PATTERN = (
     r"^(?:(?P<first>\d{4}|\d\d?|[A-Za-z]{3,9})(?P<mark>[-/. ]) ?(?P<second>\d\d?|[A-Za-z]{3,9})(?:[-/. ]|, )"
     r"(?P<third>\d{4}|\d\d?))?(?:(?:^|T|,? +)(?P<hour>\d\d?):(?P<minute>\d\d)(?::(?P<seconds>\d\d)(?:[.,]\d+)?)?"
-    r" ?(?P<half>[AaPp][Mm])? ?(?:Z|UTC|GMT|[-+]\d\d(?::?\d\d)?)?)?$"
+    r" ?(?P<half>[AaPp][Mm])? ?(?P<zone>Z|UTC|GMT|[-+]\d\d(?::?\d\d)?)?)?$"
 )
 _MONTHS = (
     *("january", "february", "march", "april", "may", "june"),
@@ -36,7 +37,7 @@ _OTHER_FORMS = {
     _COMPACT_DAY + r"(?:\.0)?$": r"\1-\2-\3",
     _COMPACT_DAY + r"[T _]?(\d\d)$": r"\1-\2-\3 \4:00",
     _COMPACT_DAY + r"[T _]?(\d\d):?(\d\d)$": r"\1-\2-\3 \4:\5",
-    _COMPACT_DAY + r"[T _]?(\d\d):?(\d\d):?(\d\d)Z?$": r"\1-\2-\3 \4:\5:\6",
+    _COMPACT_DAY + r"[T _]?(\d\d):?(\d\d):?(\d\d)(Z?)$": r"\1-\2-\3 \4:\5:\6\7",
 }
 #: POSIX's rule for years with two digits, which holds for an encoding that has stored no other.
 DEFAULT_LAST_YEAR = 2068
@@ -51,7 +52,7 @@ _LATEST_MIDDLE = 2035
 
 
 class Times(NamedTuple):
-    """The cells of a column as seconds since 1970, which are NaN for those that are missing or invalid."""
+    """The cells of a column as seconds since 1970 on their own clocks; NaN for those that are missing or invalid."""
 
     seconds: NDArray[np.float64]
     is_invalid: NDArray[np.bool_]
@@ -60,6 +61,18 @@ class Times(NamedTuple):
     #: How many more cells show that the day is first than that the month is; None if no cell depends on that.
     day_votes: int | None
     short_years: NDArray[np.int64]  # the distinct years that have two digits
+    offsets_s: NDArray[np.float64]  # how far each cell's clock is ahead of UTC; NaN if it names no zone
+
+
+class PlacedTimes(NamedTuple):
+    """Seconds since 1970: the ``moments`` on one clock for all cells, and the ``local`` time of each."""
+
+    moments: NDArray[np.float64]
+    local: NDArray[np.float64]
+
+    def compute(self, part: str) -> NDArray[np.float64]:
+        """Return a part, as `compute_part` does."""
+        return compute_part(self.moments if part == TIME_PART else self.local, part)
 
 
 def count_usual_forms(cells: list[str]) -> int:
@@ -89,6 +102,18 @@ def _read_field(array: Any) -> tuple[NDArray[np.int64], NDArray[np.bool_]]:
     coded = array.dictionary_encode()
     texts, codes = coded.dictionary.to_pylist(), coded.indices.to_numpy()
     return np.array(list(map(read, texts)))[codes], np.array([text.isalpha() for text in texts])[codes]
+
+
+def _read_offsets_s(zones: Any) -> NDArray[np.float64]:
+    def read(text: str) -> float:
+        if not text or text.isalpha():
+            return 0.0 if text else np.nan
+        hours, minutes = int(text[1:3]), int(text[3:].lstrip(":") or 0)
+        return (3600.0 * hours + 60 * minutes) * (-1 if text[0] == "-" else 1)
+
+    coded = zones.dictionary_encode()
+    distinct_s = np.array(list(map(read, coded.dictionary.to_pylist())), dtype=np.float64)
+    return np.asarray(distinct_s[coded.indices.to_numpy()])
 
 
 def read_times(
@@ -149,7 +174,27 @@ def read_times(
         bool(is_unknown.any()),
         votes if is_open.any() else None,
         np.unique(third[is_valid & has_date & ~is_year_first & (third < 100)]),
+        np.where(is_valid & has_date, _read_offsets_s(fields["zone"]), np.nan)[coded.codes],  # 8:00-12:00 has no zone
     )
+
+
+def list_zones(times: Times) -> list[int]:
+    """Return the offsets from UTC that the cells name, in seconds, the most frequent first."""
+    offsets_s, counts = np.unique(times.offsets_s[~np.isnan(times.offsets_s)], return_counts=True)
+    return [int(x) for x in offsets_s[np.argsort(-counts, kind="stable")]]
+
+
+def place_times(times: Times, zones_s: Sequence[int]) -> PlacedTimes:
+    """Return the times for a model whose training file had these `list_zones`.
+
+    Moments are on the clock of the first zone, and so is a cell that names none. A cell's own clock is its local one if
+    training had its zone, or had it in another season. Any other zone is only another way to write the moment.
+    """
+    if not zones_s:
+        return PlacedTimes(times.seconds, times.seconds)
+    moments = times.seconds + np.nan_to_num(zones_s[0] - times.offsets_s)
+    seasonal_s = [zone + shift for zone in zones_s if zone for shift in (-3600, 3600) if zone + shift]
+    return PlacedTimes(moments, np.where(np.isin(times.offsets_s, [*zones_s, *seasonal_s]), times.seconds, moments))
 
 
 def list_parts(seconds: NDArray[np.float64]) -> list[str]:
@@ -174,11 +219,15 @@ def compute_part(seconds: NDArray[np.float64], part: str) -> NDArray[np.float64]
 class DateColumn(NamedTuple):
     """A column's times, and the ``notation`` by which other files are read; or why it is no input."""
 
-    seconds: NDArray[np.float64]
+    times: Times
     notation: dict[str, Any]
     remark: str = ""
     problem: str = ""
     warning: str = ""
+
+    def place(self) -> PlacedTimes:
+        """Return the times in the zones of the notation."""
+        return place_times(self.times, self.notation.get("zones_s", ()))
 
 
 def infer_times(name: str, cells: Cells, options: FileOptions, earlier: Mapping[str, Any]) -> DateColumn | None:
@@ -194,7 +243,7 @@ def infer_times(name: str, cells: Cells, options: FileOptions, earlier: Mapping[
         example = next(filter(is_date, invalid))
         cause = f"nothing shows whether {example} has the day first" if day_first is None else "it has the other order"
         warning = f"column {name} is not read, since {cause}: {format_option_hint('day_first=True')}, or False"
-        return DateColumn(times.seconds, {}, problem="dates need day_first=", warning=warning)
+        return DateColumn(times, {}, problem="dates need day_first=", warning=warning)
     valid = np.isfinite(times.seconds).sum()
     words = sum(count for cell, count in invalid.items() if not is_missing(cell, among_numbers=True))
     if 20 * words > valid and len(list_words(cells).values) <= _MAX_CATEGORIES:  # such as 8:00, 9:00 and closed
@@ -204,7 +253,7 @@ def infer_times(name: str, cells: Cells, options: FileOptions, earlier: Mapping[
         if invalid.total() >= valid or isinstance(cells, np.ndarray):
             return None
         warning = f"column {name} is not read, since {invalid.total():,} cells are no dates: {format_names(invalid, 3)}"
-        return DateColumn(times.seconds, {}, problem="dates", warning=warning)
+        return DateColumn(times, {}, problem="dates", warning=warning)
     remarks, warning = [], ""
     if times.day_votes is not None:
         remarks.append(f"the {'day' if times.day_first else 'month'} is first")
@@ -217,7 +266,10 @@ def infer_times(name: str, cells: Cells, options: FileOptions, earlier: Mapping[
     if invalid:
         remarks.append(f"read as missing: {format_names(invalid, 3)}")
     notation = {"day_first": times.day_first, "last_year": last_year, "blanks": sorted(invalid) * has_blanks}
-    return DateColumn(times.seconds, notation, "".join(f"; {x}" for x in remarks), warning=warning)
+    if options.version >= 6 and (zones_s := earlier.get("zones_s") or list_zones(times)):
+        notation["zones_s"] = zones_s
+        remarks.insert(0, f"in UTC{zones_s[0] / 3600:+g}")
+    return DateColumn(times, notation, "".join(f"; {x}" for x in remarks), warning=warning)
 
 
 def _may_have_times(name: str, cells: Cells) -> bool:
@@ -255,7 +307,7 @@ def _infer_by_version_2(cells: Cells, day_first: bool | None) -> DateColumn | No
         return None
     times = read_times(cells, day_first, has_other_forms=False)
     if times.is_ambiguous and all(is_missing(cell) or is_date(cell) for cell in cells.words.values):
-        return DateColumn(times.seconds, {}, problem="dates need day_first=")
+        return DateColumn(times, {}, problem="dates need day_first=")
     if 100 * times.is_invalid.sum() >= np.isfinite(times.seconds).sum():
         return None
-    return DateColumn(times.seconds, {"day_first": times.day_first})
+    return DateColumn(times, {"day_first": times.day_first})

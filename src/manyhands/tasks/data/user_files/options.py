@@ -36,7 +36,8 @@ _OPTIONS_BY_KIND = {
 #: Version 2 put copies on both sides of the split, read fewer forms of dates, and ignored merged cells and Delta's log.
 #: Version 3 split by the order of the columns, took ranges such as 1200-1400 for codes, and did not center pixels.
 #: Version 4 took estimates such as "About 5000" for codes, read all files of Iceberg and Hudi, and cut no long line.
-VERSION = 5
+#: Version 5 ignored time zones, and gave no feature to a category beyond the 100 most frequent of its column.
+VERSION = 6
 _HINT = re.compile(r"--data \"file\('PATH', (.*?)\)\"")
 
 

@@ -134,11 +134,12 @@ class TableEncoder:
         numeric = [entry["name"] for entry in plain if "mean" in entry]
         coded = [entry["name"] for entry in plain if entry.get("is_numeric")]
         columns, errors = self.parse_numbers(table, numeric, options, coded)
-        times: dict[str, NDArray[np.float64]] = {}
+        times: dict[str, dates.PlacedTimes] = {}
         for entry in (entry for entry in self._entries if "part" in entry):
             if (name := entry["column"]) not in times:
-                times[name] = self._parse_times(table, name, options, errors, survey)
-            columns[entry["name"]] = dates.compute_part(times[name], entry["part"])
+                written = self._parse_times(table, name, options, errors, survey)
+                times[name] = dates.place_times(written, entry.get("zones_s", ()))
+            columns[entry["name"]] = times[name].compute(entry["part"])
         return ParsedRows(table, columns, errors | table.errors)
 
     def parse_numbers(
@@ -185,19 +186,19 @@ class TableEncoder:
         options: FileOptions,
         errors: dict[int, str],
         survey: Callable[[str], _DateEvidence] | None,
-    ) -> NDArray[np.float64]:
+    ) -> dates.Times:
         times = self._read_times(table, name, options, None)
         if survey is not None and times.day_votes is not None:
             times = self._read_times(table, name, options, survey(name).day_votes)
         if not times.is_invalid.any():
-            return times.seconds
+            return times
         cause = "whose order of day and month is unclear (day_first= names it)" if times.is_ambiguous else "no date"
         if times.is_ambiguous or not (_has_few_invalid([times]) if survey is None else survey(name).has_few_invalid()):
             for row in np.flatnonzero(times.is_invalid).tolist():
                 errors.setdefault(
                     row, f"{table.locate(name, row)}, {'' if times.is_ambiguous else 'which is '}{cause}."
                 )
-        return times.seconds
+        return times
 
     # -- encoding ------------------------------------------------------------------------------------------------------
 

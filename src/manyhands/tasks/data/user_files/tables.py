@@ -173,7 +173,7 @@ def _fit_columns(table: RawTable, name: str, options: FileOptions, known: Mappin
         sides = _split_rows(table, fields, lambda: fields.hash_for_split(places), target, options, known)
     if column_split.BY_TIME in sides.rule:
         found = columns.drop_short_cycles(found, target.rows[~sides.is_test])
-    inputs, notes = columns.fit_inputs(found, target.rows, target.rows[~sides.is_test])
+    inputs, notes = columns.fit_inputs(found, target.rows, target.rows[~sides.is_test], options.version)
     # Columns that vary only among the test rows are no inputs, so their part in the hash of a training row is stored.
     rule = {**sides.rule, "places": [places.pop(entry["name"]) for entry in inputs]}
     rule["offset"] = f"{int(fields.hash_for_split(places)[sides.is_test.argmin()]) if places else 0:x}"
