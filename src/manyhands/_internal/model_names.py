@@ -20,6 +20,7 @@ PRETRAINED_DEFAULTS = {"batch_size": 8, "optimizer": "adamw(lr=5e-05)"}
 #: The name in the spec of any other model that `manyhands export` has written, and the file that describes an export.
 EXPORTED_SPEC, EXPORT_FILE = "exported", "model.json"
 #: The field of an exported regressor's configuration with the ``mean`` and ``std`` that its last layer includes.
+#: An adapter has it in the ``data`` of its `EXPORT_FILE`.
 TARGET_SCALE_FIELD = "target_scale"
 ADAPTER_CONFIG = "adapter_config.json"
 _EXAMPLES = {"hf": "hf:distilbert/distilgpt2", "timm": "timm:resnet18"}
@@ -102,9 +103,17 @@ def read_export(folder: Path) -> dict[str, Any]:
         if export.get("library") == "transformers" and "mean" in data.get("target", {}):
             config = json.loads((folder / "config.json").read_bytes())
             data["target"] = data["target"] | config.get(TARGET_SCALE_FIELD, {})
+        elif TARGET_SCALE_FIELD in data:
+            data["target"] = data["target"] | data.pop(TARGET_SCALE_FIELD)
     except (OSError, ValueError, LookupError, TypeError) as e:
         raise BadInput(f"model {folder}: its {EXPORT_FILE} cannot be read ({type(e).__name__}: {e}).") from e
     return export | {"data": data}
+
+
+def read_adapter_scale(folder: Path) -> dict[str, float]:
+    """Return the ``mean`` and ``std`` that the head of an exported adapter includes; nothing for any other adapter."""
+    data = _read_json(folder / EXPORT_FILE).get("data")
+    return dict(data.get(TARGET_SCALE_FIELD, {})) if isinstance(data, dict) else {}
 
 
 def find_export_fingerprints(folder: Path) -> Path | None:

@@ -187,6 +187,24 @@ def test_an_exported_regressor_answers_in_the_targets_unit_and_trains_on(tmp_pat
     torch.testing.assert_close(train(None, model=folder, data=data, **FROZEN).state, result.state)
 
 
+@pytest.mark.parametrize("kind", ["bert", "roberta"])
+def test_a_regressors_adapter_answers_in_the_targets_unit_and_trains_on(tmp_path, kind):
+    peft = pytest.importorskip("peft")
+    data = write_csv(tmp_path / "a.csv", ["text", "target"], [(text, 900.5 + i) for i, text in enumerate(TEXTS)])
+    result = train(tmp_path / "run", model=publish(tmp_path / "source", kind), data=data, lora=2, **QUICK)
+    mh.export(tmp_path / "run", folder := tmp_path / "adapter", adapter=True)
+    trained = mh.load(tmp_path / "run")
+    answers = pytest.approx([answer["prediction"] for answer in trained.predict(data)])
+    base = type(result.model.get_base_model()).from_pretrained(tmp_path / "source", num_labels=1)
+    outside = peft.PeftModel.from_pretrained(base, folder)
+    assert outside(**trained.preprocess(TEXTS)).logits.flatten().tolist() == answers
+    assert [answer["prediction"] for answer in mh.load(folder).predict(data)] == answers
+    train(tmp_path / "further", model=folder, data=data, **FROZEN)
+    mh.export(tmp_path / "further", tmp_path / "merged")
+    for place in "further", "merged":
+        assert [answer["prediction"] for answer in mh.load(tmp_path / place).predict(data)] == answers
+
+
 @pytest.mark.parametrize("kind", ["bert", "gpt2", "vit"])
 def test_a_checkpoint_without_a_record_gives_the_same_answers(tmp_path, reviews, kind):
     data = write_photos(tmp_path / "photos") if kind == "vit" else reviews

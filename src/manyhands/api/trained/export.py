@@ -113,6 +113,7 @@ def _write_model(stored: StoredModel, folder: Path, *, adapter: bool) -> dict[st
         library = "peft" if adapter else "transformers"
         if _write_transformers_model(stored, spec, folder, adapter=adapter):
             data["target"] = {**stored.target, "mean": 0.0, "std": 1.0}
+            data |= {TARGET_SCALE_FIELD: _get_scale(stored)} if adapter else {}  # it has no config.json
         elif "mean" in stored.target:
             log.warning("the model's output is standardized: the target is output · %(std)r + %(mean)r", stored.target)
     return {
@@ -181,8 +182,9 @@ def _write_timm_model(stored: StoredModel, spec: PretrainedSpec, folder: Path) -
 def _write_transformers_model(stored: StoredModel, spec: PretrainedSpec, folder: Path, *, adapter: bool) -> bool:
     """Write the model with its tokenizer or image processor; return whether it now computes in the target's unit."""
     trained = TrainedModel(stored)
-    model, target = trained.model, stored.target
-    is_scaled = False
+    model = trained.model if adapter or stored.record["adapter"] is None else _merge_adapter(trained.model)
+    if is_scaled := "mean" in stored.target and _can_hold_scale(model, adapter=adapter):
+        scale_outputs(model, stored.target["std"], stored.target["mean"])
     if adapter:
         base = stored.base_spec or spec
         model.active_peft_config.base_model_name_or_path = base.name
@@ -190,12 +192,10 @@ def _write_transformers_model(stored: StoredModel, spec: PretrainedSpec, folder:
         model.save_pretrained(folder, save_embedding_layers=False)
         (folder / "README.md").unlink(missing_ok=True)  # an empty form
     else:
-        model = model if stored.record["adapter"] is None else _merge_adapter(model)
         if stored.head.endswith("_classification") and stored.description:  # a pipeline chooses its softmax by this
             model.config.problem_type = "regression" if trained.class_names is None else "single_label_classification"
-        if is_scaled := "mean" in target and find_output_layer(model)[1].bias is not None:
-            scale_outputs(model, target["std"], target["mean"])
-            setattr(model.config, TARGET_SCALE_FIELD, {"mean": target["mean"], "std": target["std"]})
+        if is_scaled:
+            setattr(model.config, TARGET_SCALE_FIELD, _get_scale(stored))
         vars(model.config).pop("transformers_weights", None)
         model.save_pretrained(folder)
     if trained.tokenizer is not None:
@@ -211,6 +211,16 @@ def _write_transformers_model(stored: StoredModel, spec: PretrainedSpec, folder:
     ):
         shutil.copyfile(path, folder / _PROCESSOR_FILE)
     return is_scaled
+
+
+def _can_hold_scale(model: nn.Module, *, adapter: bool) -> bool:
+    """Return whether the last layer has a bias, and is written whole."""
+    name, layer = find_output_layer(model)
+    return layer.bias is not None and (not adapter or ".modules_to_save." in name)
+
+
+def _get_scale(stored: StoredModel) -> dict[str, float]:
+    return {key: stored.target[key] for key in ("mean", "std")}
 
 
 def _merge_adapter(adapted: Any) -> Any:

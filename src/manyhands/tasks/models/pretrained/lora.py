@@ -9,9 +9,10 @@ from typing import Any
 import safetensors.torch
 import torch
 
-from manyhands._internal.model_names import ADAPTER_CONFIG, ModelFiles
+from manyhands._internal.model_names import ADAPTER_CONFIG, ModelFiles, read_adapter_scale
 from manyhands._internal.number_checks import check_integer, is_positive
 from manyhands.errors import BadInput, shorten
+from manyhands.tasks.models.pretrained.output_layer import scale_outputs
 from manyhands.tasks.models.pretrained.request import ModelRequest
 from manyhands.tasks.models.weights import append_rows, is_longer
 
@@ -149,3 +150,5 @@ def _load_adapter(model: Any, path: Path) -> None:
         if name not in stored or stored[name].shape != own[name].shape:
             raise ValueError(f"{path} and the model for this data differ in {name}.")
     peft.set_peft_model_state_dict(model, stored)
+    if scale := read_adapter_scale(path.parent):  # targets are standardized in training
+        scale_outputs(model, 1 / scale["std"], -scale["mean"] / scale["std"])
