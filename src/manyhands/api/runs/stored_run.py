@@ -23,7 +23,7 @@ from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.parallel.strategies.common.step_sync import all_gather_json
 from manyhands.training.checkpoints import migrations
-from manyhands.training.checkpoints.data_checksums import CHECKSUMS_KEY, compute_checksums
+from manyhands.training.checkpoints.data_checksums import CHECKSUMS_KEY, describe_samples
 from manyhands.training.checkpoints.host_folders import join_distinct, reject_together
 from manyhands.training.checkpoints.lineage import check_one_run
 from manyhands.training.checkpoints.newest import make_spare_folder, survey_folders
@@ -120,8 +120,8 @@ def format_plan_file(decision: PlanResolver, run_options: Mapping[str, Any], inh
         "machine": describe_machine() | ({} if decision.data_seed is None else {"data_seed": decision.data_seed}),
     }
     # Without a seed, as in runs of early releases, a factory may draw other samples here than the workers have.
-    if decision.data_seed is not None and (checksums := compute_checksums(decision.splits)):
-        tables["machine"][CHECKSUMS_KEY] = checksums
+    if decision.data_seed is not None:
+        tables["machine"][CHECKSUMS_KEY] = describe_samples(decision.splits)
     left_out = format_defaults(migrations.collect_defaults(tables, inherited))
     return tomli_w.dumps({"format": migrations.FORMAT, **tables, "defaults": left_out})
 

@@ -30,7 +30,7 @@ from manyhands.training.rank_checks.samples import (
     collect_in_child,
 )
 
-#: The key of `compute_checksums` in the ``[machine]`` table of ``plan.toml``.
+#: The key of `describe_samples` in the ``[machine]`` table of ``plan.toml``.
 CHECKSUMS_KEY = "data_checksums"
 #: The limits of a batch that the user's code has to load.
 _MAX_LOADED_SAMPLES, _MAX_LOADED_ELEMENTS = 32, 2**22
@@ -52,15 +52,21 @@ def compute_checksums(splits: Splits, reads: int = 2) -> dict[str, Checksum]:
     return {key: Checksum(*value) for key, value in found[0].items() if all(x.get(key) == value for x in found)}
 
 
+def describe_samples(splits: Splits) -> dict[str, Any]:
+    """Return what a run stores to recognize its training data."""
+    return {"name": splits.name, **compute_checksums(splits)}
+
+
 def check_same_samples(run: Path, splits: Splits, stored: Path) -> None:
     """Raise `BadInput` if the ``run`` whose plan is in the folder ``stored`` had other samples."""
     earlier = read_run(stored)[0].get("machine", {}).get(CHECKSUMS_KEY, {})
     # Augmentation may repeat itself in two reads.
     if earlier and all(_has_changed(earlier, compute_checksums(splits, reads)) for reads in (2, NUM_REREADS)):
         raise BadInput(
-            f"The run in {run} was trained on another data set of the same size: the samples have other values. "
-            "Resume with the data of that run, or start a new run in another folder (--out). Data that is drawn or "
-            f"split at random needs a seed. If you mean to change it, delete [machine.{CHECKSUMS_KEY}] from plan.toml."
+            f"The run in {run} was trained on another data set of the same size: its samples ({earlier.get('name')}) "
+            f"had other values than these ({splits.name}). Resume with the data of that run, which needs a seed if it "
+            "is drawn or split at random, or start a new run from a checkpoint's model.safetensors in another folder "
+            f"(--out). To go on with this data all the same, delete [machine.{CHECKSUMS_KEY}] from plan.toml."
         )
 
 
