@@ -46,6 +46,7 @@ from manyhands.launch.worker_process import WorkerContext
 from manyhands.parallel.interfaces import Batch, Worker
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.parallel.strategies.parameter_server.server import run_servers
+from manyhands.tasks import models
 from manyhands.tasks.data.built_in.mnist import mnist
 from manyhands.tasks.models import losses
 from manyhands.tasks.optim import optimizers
@@ -136,7 +137,7 @@ def learn(member: WorkerContext, text: str, optimizer: str, seed: int, steps: in
     comm, (inputs, labels) = member.comm, images()
     mark = comm.mark()
     torch.manual_seed(seed)
-    module = mh.models.build(MODEL, inputs=(1, 28, 28), classes=10)
+    module = models.build(MODEL, inputs=(1, 28, 28), classes=10)
     replica, worker = start_worker(comm, text, module, optimizer)
     servers = vars(worker).get("store") or vars(worker)["_store"]  # ssp keeps it to itself
     batches = [
