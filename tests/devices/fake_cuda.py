@@ -228,10 +228,10 @@ class _OperatorRules(TorchDispatchMode):
             if len(set(kinds)) > 1:
                 GPUS.wait("copy to GPU" if kinds[0].type == "cuda" else "copy to host")
             return at[0][2]
-        if name in _INDEXING:
+        if name in _INDEXING or name == "aten::index_fill_":  # which torch 2.16 makes of ``x[:, [0, 2]] = 0`` on a CPU
             whole = at[0][2]
             for argument, x, p in at[1:]:
-                index = argument.name == "indices"
+                index = argument.name in ("indices", "index")
                 if p in (whole, ANYWHERE) or (p == CPU and (index or not x.dim())):
                     if index and p == CPU and whole.type == "cuda":
                         GPUS.wait("index to GPU")

@@ -165,7 +165,10 @@ UNUSUAL = {
     "counter": then(lambda m, y: setattr(m, "calls", m.calls + 1) or y / m.calls),
     "replaced buffer": then(lambda m, y: setattr(m, "shift", m.shift + 1) or y / m.shift),
     "reentrant checkpoint": then(lambda m, y: checkpoint(m.spare, y, use_reentrant=True)),
-    "checkpoint": then(lambda m, y: checkpoint(nn.Dropout(), m.spare(y), use_reentrant=False)),
+    # Torch's own check reads devices inside an operator, where the stand-in shows the CPU.
+    "checkpoint": then(
+        lambda m, y: checkpoint(nn.Dropout(), m.spare(y), use_reentrant=False, determinism_check="none")
+    ),
     "stacked LSTM with dropout": {"model": stacked_rows},
     "index on the host": {"loss": lambda outputs, y: pick_labels(outputs, y, None)},
     "list as an index": then(zero_columns),
