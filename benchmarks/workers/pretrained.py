@@ -46,8 +46,8 @@ from benchmarks.harness import measure, rivals
 from benchmarks.harness.measure import Rounds, Spread
 from benchmarks.harness.reporting import Report, Target, arguments, describe_machine
 from manyhands._internal.host import process_memory
-from manyhands.api.plans.deferred_model import LargeModelPlanner
 from manyhands.api.plans.resolve_plan import PlanResolver
+from manyhands.api.train.deferred_model import build_model, complete_plan
 from manyhands.communication.topology import Mesh
 from manyhands.launch.groups import fork_server
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
@@ -295,11 +295,9 @@ def start_candidates(stack: contextlib.ExitStack, row: Row) -> dict[str, WorkerG
         plan, in_parts = None, False
         if name in row.plans:
             resolver = PlanResolver(row.work.make_task(), mh.Plan(threads=1, timeout_s=DEADLINE_S, **row.plans[name]))
-            planner = LargeModelPlanner(resolver, launched=False)
-            resolver.build(None, builder=planner.build)
-            planner.complete()
-            plan, in_parts = resolver.plan, planner.in_parts
-            del resolver, planner
+            built = complete_plan(build_model(resolver, None), launched=False)
+            plan, in_parts = built.decision.plan, built.in_parts
+            del built
         workers = RANKS if plan is None else plan.workers
         transport = plan.transport if plan is not None and workers > 1 else "shared"
         options = {"threads": 1, "timeout_s": DEADLINE_S, "allocator": "plain" if name == PLAIN_FSDP else "tuned"}

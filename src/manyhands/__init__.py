@@ -29,12 +29,12 @@ if TYPE_CHECKING:
     from manyhands import testing as testing
     from manyhands.api.calibrate import calibrate as calibrate
     from manyhands.api.predict import predict as predict
-    from manyhands.api.runs.train_result import LastCheckpointNotWritten as LastCheckpointNotWritten
-    from manyhands.api.runs.train_result import Result as Result
     from manyhands.api.scale import scale as scale
     from manyhands.api.search import search as search
     from manyhands.api.simulate import simulate as simulate
-    from manyhands.api.train import train as train
+    from manyhands.api.train.procedure import train as train
+    from manyhands.api.train.result import LastCheckpointNotWritten as LastCheckpointNotWritten
+    from manyhands.api.train.result import Result as Result
     from manyhands.api.trained.export import export as export
     from manyhands.api.trained.model import TrainedModel as TrainedModel
     from manyhands.api.trained.model import load as load

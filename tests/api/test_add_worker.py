@@ -18,8 +18,8 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 import manyhands as mh
 from manyhands import api, cli
 from manyhands.api.plans.resolve_plan import PlanResolver
-from manyhands.api.runs.add_worker import JoinSupervisor, find_join_problem
-from manyhands.api.runs.run_workers import lock_run_folder
+from manyhands.api.train.add_worker import JoinSupervisor, find_join_problem
+from manyhands.api.train.run_folder import lock_run_folder
 from manyhands.communication.topology import Mesh
 from manyhands.errors import ManyhandsError
 from manyhands.launch import add_worker_requests

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import manyhands as mh
-from manyhands.api.plans import deferred_model
+from manyhands.api.train import deferred_model
 from manyhands.tasks.models.weights import load_weights
 
 WIDTH = 1024

@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_model, save_file
 
 import manyhands as mh
-from manyhands.api.plans import deferred_model
+from manyhands.api.train import deferred_model
 from manyhands.parallel.interfaces import Block
 from manyhands.testing import run_ranks
 from manyhands.training.checkpoints import checkpoint, parts

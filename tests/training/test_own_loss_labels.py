@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.api.plans import deferred_model
+from manyhands.api.train import deferred_model
 
 WORDS = 7
 

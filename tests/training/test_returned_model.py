@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.api.plans import deferred_model
+from manyhands.api.train import deferred_model
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.training.attribute_changes import AttributeTracker, compute_digests, load_changes, merge_changes
 

@@ -11,7 +11,7 @@
 The packages `tasks`, `plans`, `runs` and `trials` hold the stages that they share. `trained` uses the model of a
 finished run. This package may import `planning` and all that lies below it.
 
-In this package a name such as ``train`` is the function, not the module
+In this package a name such as ``train`` is the function, not the module or package
 of that name: all modules are imported here, so no later import replaces a function.
 """
 
@@ -22,11 +22,11 @@ from manyhands.api.plans.resolve_plan import resolve_engine as resolve_engine
 from manyhands.api.plans.resolve_plan import resolve_for_machine as resolve_for_machine
 from manyhands.api.predict import predict as predict
 from manyhands.api.runs.run_workers import join_launcher as join_launcher
-from manyhands.api.runs.stored_run import open_stored_run as open_stored_run
-from manyhands.api.runs.train_result import LastCheckpointNotWritten as LastCheckpointNotWritten
-from manyhands.api.runs.train_result import Result as Result
 from manyhands.api.scale import scale as scale
 from manyhands.api.search import search as search
 from manyhands.api.simulate import simulate as simulate
 from manyhands.api.tasks.user_objects import build_model_and_data as build_model_and_data
-from manyhands.api.train import train as train
+from manyhands.api.train.procedure import train as train
+from manyhands.api.train.result import LastCheckpointNotWritten as LastCheckpointNotWritten
+from manyhands.api.train.result import Result as Result
+from manyhands.api.train.stored_run import open_stored_run as open_stored_run

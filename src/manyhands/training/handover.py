@@ -1,4 +1,4 @@
-"""Hand a run over from one worker group to the next, when a worker joins (`api.runs.add_worker`).
+"""Hand a run over from one worker group to the next, when a worker joins (`api.train.add_worker`).
 
 What is learned passes through a checkpoint. This file passes the rest through the launcher: what the steps have cost so
 far, so that the summary covers the whole run, and the user's callbacks with their state. If any of it cannot be passed

@@ -140,7 +140,7 @@ def train_with_other_timings(member, folder):
     ):
         for options in ({}, {"strategy": "pipedream"}, {"compress": "auto"}):
             plan = mh.Plan(mesh="pipeline=2", device="cpu", **options)
-            with patch("manyhands.api.train.log_notes") as log_notes:
+            with patch("manyhands.api.train.launched_ranks.log_notes") as log_notes:
                 result = mh.train(task, plan, progress=False, log="none")
             logged = [note for call in log_notes.call_args_list for note in call.args[0]]
             assert sorted(logged) == sorted(result.notes)

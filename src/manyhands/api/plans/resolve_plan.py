@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import logging
@@ -132,9 +133,21 @@ class PlanResolver:
         is_named = self.asked.workers is not None or self.asked.mesh is not None
         return not (is_named or self._kept_fields or environment.detect_launcher())
 
-    def note(self, text: str) -> None:
-        """Add a note for the user."""
-        self.resolved = dataclasses.replace(self.resolved, notes=(*self.resolved.notes, text))
+    def copy_with(self, **fields: Any) -> PlanResolver:
+        """Return a copy with other ``fields``. Its further steps leave this one as it is."""
+        twin = copy.copy(self)
+        vars(twin).update(fields)
+        return twin
+
+    def copy_completed(self, comm: Communicator | None = None, *, launched: bool = False) -> PlanResolver:
+        """Return a copy that has taken the step `complete`."""
+        twin = self.copy_with()
+        twin.complete(comm, launched=launched)
+        return twin
+
+    def with_notes(self, *notes: str) -> PlanResolver:
+        """Return a copy with further notes for the user, leaving out empty ones."""
+        return self.copy_with(resolved=_add_notes(self.resolved, *filter(None, notes)))
 
     def build(
         self, data_dir: str | os.PathLike[str] | None, builder: Callable[..., torch.nn.Module] | None = None
@@ -224,7 +237,7 @@ class PlanResolver:
             refuses=self.starts,
         )
         if choice.fields:
-            self._pass_fields |= choice.fields
+            self._pass_fields = self._pass_fields | choice.fields
             self.resolved = self._resolve(self.asked)
             self._data_notes += (choice.note,)
 
@@ -296,8 +309,7 @@ class PlanResolver:
 
         kept = _decide_on_first_rank(comm, lambda: read_stored_choice(self.resumed, "compress", str, "none"))
         if kept is not None:
-            self.resolved = with_compressor(kept)
-            self.note(f"compress=auto: {kept}, as at the beginning of this run")
+            self.resolved = _add_notes(with_compressor(kept), f"compress=auto: {kept}, as at the beginning of this run")
             return
         plan, cluster, shapes = self.plan, self.cluster, compressor_choice.get_trainable_shapes(self.model)
         size = plan.mesh["data"]
@@ -321,8 +333,11 @@ class PlanResolver:
             return [choice.compress, choice.note]
 
         compress, note = _decide_on_first_rank(comm, choose)
-        self.resolved = with_compressor(compress)
-        self.note(note)
+        self.resolved = _add_notes(with_compressor(compress), note)
+
+
+def _add_notes(resolution: PlanResolution, *notes: str) -> PlanResolution:
+    return dataclasses.replace(resolution, notes=(*resolution.notes, *notes))
 
 
 def resolve_for_machine(

@@ -1,1 +1,1 @@
-"""Check a request to train, start its workers, and bring back the result."""
+"""What `train` shares with the trials of predictions: starting workers, and comparing the requests of ranks."""

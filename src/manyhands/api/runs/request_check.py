@@ -1,4 +1,4 @@
-"""Check the options of `train`, and that all ranks of a launcher have called it with the same request and data."""
+"""Check that all ranks of a launcher have the same request and data."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -6,17 +6,14 @@ from typing import Any
 
 from torch import nn
 
-from manyhands._internal.number_checks import is_int_at_least
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.communication.communicator import Communicator
-from manyhands.errors import BadInput
 from manyhands.tasks.data import Splits
 from manyhands.tasks.data.loaders.data_loader import LoaderDataset
 from manyhands.tasks.data.loaders.random_state import SeededScope
 from manyhands.tasks.data.stream import SampleStream
 from manyhands.tasks.optim import optimizers, schedules
 from manyhands.training import callbacks as callback_objects
-from manyhands.training.checkpoints.interval import parse_interval_s
 from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.plan import ResolvedPlan
 from manyhands.training.rank_checks.settings import (
@@ -52,7 +49,7 @@ _DATA_ADVICE = (
 def check_same_resume(resume: bool, comm: Communicator) -> None:
     """Raise `BadInput` on all ranks unless all or none of them resume. Collective.
 
-    It has to be the first exchange, because ranks that resume connect earlier than others (`stored_run`).
+    It has to be the first exchange, because ranks that resume connect earlier than others (`train.stored_run`).
     """
     check_same_settings({"resume": str(resume)}, comm, advice=_SETTINGS_ADVICE)
 
@@ -127,29 +124,3 @@ def _describe_data(task: Task, splits: Splits) -> RankSettings:
     if isinstance(splits.train, LoaderDataset):
         settings |= describe_loader("loader", splits.train.loader)
     return settings
-
-
-def check_run_options(
-    task: Task, evaluate: str | int, checkpoint: str | int, keep: int, *, resume: bool, has_out: bool
-) -> None:
-    """Raise `BadInput` for an invalid value or combination."""
-    _check_evaluation(evaluate, task)
-    if resume and not has_out:
-        raise BadInput("resume without out: name the folder of the run to continue, e.g. out='runs/first' (--out).")
-    if checkpoint not in ("epoch", "end") and not is_int_at_least(checkpoint, 1) and not parse_interval_s(checkpoint):
-        raise BadInput(
-            f"checkpoint={checkpoint!r}: it is epoch, end, or a positive integer number of steps, or a time such as "
-            "30s, 5m or 1h."
-        )
-    if not is_int_at_least(keep, 1):
-        raise BadInput(f"keep={keep!r}: the number of checkpoints to keep is a positive integer.")
-
-
-def _check_evaluation(evaluate: str | int, task: Task) -> None:
-    if evaluate not in ("epoch", "end", "never") and not is_int_at_least(evaluate, 1):
-        raise BadInput(f"evaluate={evaluate!r}: it is epoch, end, never, or a positive integer number of steps.")
-    if task.target_accuracy is not None and evaluate in ("end", "never"):
-        raise BadInput(
-            f"target_accuracy={task.target_accuracy} with evaluate={evaluate}: a run ends at its target only if it is "
-            "evaluated during the run. Use evaluate='epoch', or a number of steps, e.g. evaluate=100."
-        )

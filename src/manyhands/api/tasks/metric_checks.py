@@ -10,7 +10,6 @@ from collections.abc import Mapping
 
 import torch
 
-from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.probe import probe
 from manyhands.api.tasks.user_objects import wrap_user_errors
 from manyhands.communication.transports.single import SingleCommunicator
@@ -92,21 +91,6 @@ def add_best_metric(task: Task, keep_best: str | None) -> Task:
         return task
     asked = [] if task.metrics is None else task.metrics if isinstance(task.metrics, list | tuple) else [task.metrics]
     return dataclasses.replace(task, metrics=(*asked, keep_best))
-
-
-def check_keep_best(keep_best: str | None, patience: int | None, evaluate: str | int, *, kept: bool) -> None:
-    """Reject ``keep_best`` and ``patience`` where they cannot work; ``kept``: the run has a folder."""
-    if patience is not None and not is_int_at_least(patience, 1):
-        raise BadInput(f"patience={patience!r}: the number of evaluations is a positive integer.")
-    if keep_best is not None and not kept and patience is None:
-        raise BadInput(
-            f"keep_best={keep_best} without out: name the folder in which to keep it, e.g. out='runs/first' (--out)."
-        )
-    if (keep_best is not None or patience is not None) and evaluate in ("end", "never"):
-        raise BadInput(
-            f"keep_best or patience with evaluate={evaluate}: they compare evaluations during the run. Use "
-            "evaluate='epoch', or a number of steps, e.g. evaluate=100."
-        )
 
 
 def check_metric_available(name: str, probe: MetricProbe, *, averaged: bool) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from manyhands.api.plans.resolve_plan import PlanResolver, log
+from manyhands.api.plans.resolve_plan import log
 from manyhands.api.tasks.held_out import (
     LinearBaseline,
     TrivialBaseline,
@@ -15,6 +15,7 @@ from manyhands.api.tasks.held_out import (
     compute_r2,
     score_linear_model,
 )
+from manyhands.api.train.resolve import ResolvedRun
 from manyhands.parallel.interfaces import Measurement, load_state
 from manyhands.tasks.data.user_files.overlap import TrainingOverlap
 from manyhands.tasks.models.hooks import remove_unpack_hook
@@ -78,10 +79,9 @@ class LastCheckpointNotWritten(CheckpointNotWritten):
         )
 
 
-def build_result(
-    decision: PlanResolver, model: torch.nn.Module, folder: Path | None, outcome: RunOutcome | None
-) -> Result:
-    """Load the trained state into ``model``, and return the result; may raise `LastCheckpointNotWritten`."""
+def build_result(run: ResolvedRun, outcome: RunOutcome | None) -> Result:
+    """Load the trained state into the run's model, and return the result; may raise `LastCheckpointNotWritten`."""
+    decision, model, folder = run.decision, run.model, run.request.folder
     plan, notes = decision.plan, decision.notes
     if outcome is None:  # under a launcher, on a rank other than 0
         return Result(model=None, plan=plan, summary=None, history=[], out=folder, notes=notes)

@@ -1,4 +1,4 @@
-"""Format a run's ``plan.toml``, and read that of a resumed run, which under a launcher may be on any host.
+"""Find the ``plan.toml`` of a resumed run, which under a launcher may be on any host.
 
 The stored plan decides what the ranks build, and so on which transport they train. They therefore connect once before
 that, only to exchange it. The checkpoint follows when the folders are locked (`training.checkpoints.newest`).
@@ -7,30 +7,22 @@ that, only to exchange it. The checkpoint follows when the folders are locked (`
 import contextlib
 import math
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
 
-import torch
-
-from manyhands._internal.host import cpus
-from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.api.runs.request_check import check_same_resume
-from manyhands.api.tasks.resumed_data import CHECKSUM_KEY, compute_checksum
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.parallel.strategies.common.step_sync import all_gather_json
-from manyhands.training.checkpoints import migrations
 from manyhands.training.checkpoints.host_folders import join_distinct, reject_together
 from manyhands.training.checkpoints.lineage import check_one_run
 from manyhands.training.checkpoints.newest import make_spare_folder, survey_folders
 from manyhands.training.checkpoints.save_and_resume import PLAN_FILES
 from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.plan import Plan
-from manyhands.training.plan.defaults import Defaults, format_defaults
 
 
 @contextlib.contextmanager
@@ -105,34 +97,3 @@ def _read_plan_files(out: Path) -> dict[str, str]:
             if os.path.isfile(out / name):
                 files[name] = (out / name).read_bytes().decode("latin-1")
     return files
-
-
-def format_plan_file(decision: PlanResolver, run_options: Mapping[str, Any], inherited: Defaults) -> str:
-    """Return ``plan.toml``: the decided plan, and the requested options and defaults, which a resume has to keep."""
-    import tomli_w
-
-    defaults = Plan().as_table()
-    tables = {
-        "task": decision.task.as_table(),
-        "plan": decision.plan.as_table(),
-        "asked": {k: v for k, v in decision.asked.as_table().items() if v != defaults.get(k)},
-        "run": dict(run_options),
-        "machine": describe_machine() | ({} if decision.data_seed is None else {"data_seed": decision.data_seed}),
-    }
-    if (checksum := compute_checksum(decision.splits)) is not None:
-        tables["machine"][CHECKSUM_KEY] = checksum
-    left_out = format_defaults(migrations.collect_defaults(tables, inherited))
-    return tomli_w.dumps({"format": migrations.FORMAT, **tables, "defaults": left_out})
-
-
-def describe_machine() -> dict[str, Any]:
-    """Return this machine's cores, platform and software versions, for ``[machine]`` in ``plan.toml``."""
-    import platform
-
-    return {
-        "cores": cpus.count_usable_cores(),
-        "processor": platform.machine(),
-        "system": platform.platform(),
-        "python": platform.python_version(),
-        "torch": torch.__version__,
-    }

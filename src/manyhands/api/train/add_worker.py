@@ -5,62 +5,24 @@ next sample. So no transport has to admit a new process to an existing group, an
 the larger group cannot start, one of the old size does.
 """
 
-import contextlib
 import dataclasses
 import time
-from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any
 
 from manyhands.api.plans.resolve_plan import PlanResolver, log, resolve_for_machine
-from manyhands.api.runs.run_workers import launch_run
-from manyhands.api.tasks.parsed_file import attach_samples
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput, ManyhandsError
-from manyhands.launch.add_worker_requests import JoinRequestInbox, open_inbox
+from manyhands.launch.add_worker_requests import JoinRequestInbox
 from manyhands.launch.groups.base import WorkerGroup
 from manyhands.tasks.data.stream import SampleStream
-from manyhands.training.job import TrainRequest
-from manyhands.training.logging.status_files import record_failure
 from manyhands.training.partitioning import fit_partitioning
 from manyhands.training.plan import Plan, ResolvedPlan
 from manyhands.training.plan.partitioning import build_cut
 from manyhands.training.plan.shares import check_stream_shares, parse_proportions
-from manyhands.training.results import PAUSED, TAKEN_OVER, JoinRejected, RunHandover, RunOutcome
-from manyhands.training.run import RunOptions
+from manyhands.training.results import PAUSED, TAKEN_OVER, JoinRejected, RunHandover
 from manyhands.training.sampling import batchnorm_min_batch
 
 RESUME_ADVICE = "End the run with Ctrl-C, and continue it with --resume --workers N."
-
-
-def run_with_joins(
-    decision: PlanResolver, options: RunOptions, *, callbacks: Sequence[Any], plan_file: Callable[[], str]
-) -> RunOutcome:
-    """Launch the run and return its outcome, restarting it on a larger worker group whenever a worker is added.
-
-    Afterwards ``decision`` holds the plan of the last group.
-    """
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(record_failure(options.out))
-        growth = None
-        if options.out is not None:
-            reason = find_join_problem(decision.plan, traced=options.trace is not None)
-            inbox = stack.enter_context(open_inbox(Path(options.out), reason))
-            growth = None if reason else JoinSupervisor(decision, inbox)
-        while True:
-            request = TrainRequest(attach_samples(decision.task, decision.splits), decision.plan, callbacks)
-            try:
-                result = launch_run(request, options, decision.model, supervisor=growth)
-            except (ManyhandsError, OSError) as e:
-                if growth is None or not growth.fall_back(e):
-                    raise
-            else:
-                if not isinstance(result, RunHandover):
-                    return result
-                assert growth is not None
-                growth.grow(result)
-                options = dataclasses.replace(options, resume=True, handover=result)
-            options = dataclasses.replace(options, described=plan_file())
 
 
 def find_join_problem(plan: ResolvedPlan, *, traced: bool) -> str:
@@ -87,7 +49,9 @@ class JoinSupervisor:
     """Handles requests to add a worker: pauses the running worker group and resolves the plan for the larger one."""
 
     def __init__(self, decision: PlanResolver, inbox: JoinRequestInbox) -> None:
-        self._decision, self._inbox = decision, inbox
+        #: That of the group which runs, or is to start next.
+        self.decision = decision
+        self._inbox = inbox
         self._starting_at: int | None = None  # the step, while a larger group starts
         self._paused_at = 0.0
 
@@ -96,7 +60,7 @@ class JoinSupervisor:
         if self._starting_at is not None or not self._inbox.has_request():
             return
         try:
-            self._check(self._decision.plan.workers - len(workers.lost) + 1)
+            self._check(self.decision.plan.workers - len(workers.lost) + 1)
         except ManyhandsError as e:
             self._inbox.answer(refused=str(e))
         else:
@@ -110,7 +74,7 @@ class JoinSupervisor:
         elif value == PAUSED:
             self._paused_at = time.monotonic()
         elif value == TAKEN_OVER and self._starting_at is not None:
-            size, step, self._starting_at = self._decision.plan.workers, self._starting_at, None
+            size, step, self._starting_at = self.decision.plan.workers, self._starting_at, None
             log.warning("a worker has joined at step %d; there are %d now", step, size)
             self._inbox.answer(workers=size, step=step, pause_s=time.monotonic() - self._paused_at)
 
@@ -123,7 +87,7 @@ class JoinSupervisor:
         """Return to the old number of workers if ``error`` has kept a larger group from starting; else return False."""
         if self._starting_at is None:
             return False
-        size, self._starting_at = self._decision.plan.workers - 1, None
+        size, self._starting_at = self.decision.plan.workers - 1, None
         reason = f"{size + 1} workers could not start ({error}). The run continues with {size}."
         log.warning("%s", reason)
         self._inbox.answer(failed=reason)
@@ -131,14 +95,14 @@ class JoinSupervisor:
         return True
 
     def _replan(self, workers: int) -> None:
-        decision, plan = self._decision, self._resize_plan(workers)
-        decision.resolved = dataclasses.replace(decision.resolved, plan=plan)
+        decision, plan = self.decision, self._resize_plan(workers)
         # A resume must not decide the strategy anew for more workers: the servers' state would not fit.
-        decision.asked = dataclasses.replace(decision.asked, strategy=plan.strategy, workers=workers, mesh=None)
+        asked = dataclasses.replace(decision.asked, strategy=plan.strategy, workers=workers, mesh=None)
+        self.decision = decision.copy_with(asked=asked, resolved=dataclasses.replace(decision.resolved, plan=plan))
 
     def _check(self, workers: int) -> None:
         """Raise `BadInput` unless the run works with ``workers`` workers."""
-        decision, train = self._decision, self._decision.splits.train
+        decision, train = self.decision, self.decision.splits.train
         plan = self._resize_plan(workers)
         _check_batches(decision, plan)
         # One worker is allowed more than several are.
@@ -147,7 +111,7 @@ class JoinSupervisor:
             check_stream_shares(plan)
 
     def _resize_plan(self, workers: int) -> ResolvedPlan:
-        decision = self._decision
+        decision = self.decision
         changes: dict[str, Any] = {"workers": workers, "mesh": None, "threads": decision.asked.threads}
         return resolve_for_machine(decision.task, Plan(**vars(decision.plan) | changes)).plan
 
