@@ -26,7 +26,8 @@ from manyhands.planning.prediction.search.findings import SearchState
 from manyhands.research.studies import presets
 from manyhands.research.studies.grid import FactorGrid, Study
 from manyhands.research.studies.runner.resolved_cells import resolve_cell
-from manyhands.scripts.run.own_workers import add_named_workers
+from manyhands.scripts.run.plan import decide_plan
+from manyhands.scripts.run.source import ScriptSource
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
 from manyhands.training.machine_facts import collect_machine_environment
 from tests.machines import CORES, GB, MACHINES, on_each_machine, use_machine
@@ -129,7 +130,7 @@ def test_every_command_of_the_readme_that_has_a_plan_is_checked():
 )
 def test_a_script_gets_the_workers_that_it_names(arguments, workers):
     def count(**options):
-        return add_named_workers(Path("train.py"), options, collect_machine_environment()).get("workers", 1)
+        return decide_plan(ScriptSource("train.py"), options).workers
 
     Path("train.py").write_text(f"mh.join({arguments})\n' '.join('ssp')")
     assert on_each_machine(count) == [workers] * 7
@@ -147,7 +148,7 @@ def test_a_script_gets_the_workers_that_it_names(arguments, workers):
 def test_a_script_gets_the_workers_of_the_plan_that_it_imports(script, workers):
     Path("settings.py").write_text("LARGE = mh.Plan(workers=3)\nSMALL = mh.Plan()\ndef connect(): mh.join(LARGE)")
     Path("train.py").write_text(script)
-    assert add_named_workers(Path("train.py"), {}, collect_machine_environment()).get("workers", 1) == workers
+    assert decide_plan(ScriptSource("train.py"), {}).workers == workers
 
 
 @pytest.mark.slow

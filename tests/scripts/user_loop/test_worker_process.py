@@ -14,10 +14,8 @@ from manyhands import cli
 from manyhands.errors import BadInput
 from manyhands.launch.script.launcher import list_python_options
 from manyhands.launch.script.record import StartRecord
-from manyhands.scripts.run import script
-from manyhands.scripts.run.own_workers import add_named_workers
+from manyhands.scripts.run.plan import decide_plan
 from manyhands.scripts.run.source import ScriptSource
-from manyhands.training.machine_facts import collect_machine_environment
 from tests.scripts.user_loop.launching import PATIENCE_S, RUN, command, needs, run
 
 pytestmark = pytest.mark.timeout(300)
@@ -74,7 +72,7 @@ def test_comments_and_docstrings_decide_nothing():
 
 def test_workers_are_read_from_a_call_under_any_name():
     name = write("from manyhands import join as begin\nbegin(workers=3)")
-    assert add_named_workers(Path(name), {}, collect_machine_environment())["workers"] == 3
+    assert decide_plan(ScriptSource(name), {}).workers == 3
 
 
 @slow
@@ -164,7 +162,7 @@ def test_a_worker_reads_the_terminal_that_controls_its_launcher(head):
 def test_flags_overrule_torchruns_variables(head, line, variables, expected, monkeypatch):
     launched = []
     monkeypatch.setattr(os, "environ", os.environ | {f"PET_{name}": x for name, x in variables.items()})
-    monkeypatch.setattr(script, "_run_own", lambda *_, **__: launched.append(None))
+    monkeypatch.setattr("manyhands.scripts.run.own_workers.launch", lambda _: launched.append(None))
     monkeypatch.setattr(
         "manyhands.scripts.run.elastic.ElasticRun.launch",
         lambda job, _, size, *__, **___: launched.append((size, job.most_machines)),

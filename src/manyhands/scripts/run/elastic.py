@@ -37,11 +37,30 @@ from manyhands.launch.supervision.failures import FailureReport, check_silent_ex
 from manyhands.launch.supervision.processes import signal_workers
 from manyhands.launch.supervision.signals import handle_signals
 from manyhands.scripts.run.rank_processes import RankProcesses
+from manyhands.scripts.run.request import ScriptRequest
 from manyhands.scripts.user_loop import signals
 
 _torchrun: Any = torch_run  # it has no type hints
 #: A rank that ends this much later than the first was ended by the launcher.
 _CAUSE_WINDOW_S = 5
+
+
+def launch(request: ScriptRequest) -> None:
+    """Run the script through torch's launcher."""
+    source, options, flags = request.source, request.options, request.flags
+    job = ElasticRun(flags, request.command, is_module=request.is_module)
+    if flags and job.has_size and options.get("workers", job.size) != job.size:
+        raise BadInput(f"--workers {options['workers']} and --nproc-per-node {job.size}: both mean the same. Give one.")
+    size = options.get("workers", job.size if flags else 0)
+    if options.keys() - {"workers"} or size < 1:  # the planner takes a second to import
+        from manyhands.scripts.run.plan import decide_plan
+        from manyhands.training.plan import count_server_ranks
+
+        plan = decide_plan(source, {**options, "workers": size * job.most_machines} if flags else options)
+        size = size if flags else plan.workers + count_server_ranks(plan)
+    passed = json.dumps({name: x for name, x in options.items() if name != "workers"}, default=str)
+    record = dataclasses.replace(request.record, options=passed, engine=options.get("engine", ""))
+    job.launch(record, size, options.get("threads", 0), may_join=not source.is_for_torchrun)
 
 
 class ElasticRun:
