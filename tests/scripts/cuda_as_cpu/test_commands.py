@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from manyhands._internal import cuda_requests
-from manyhands.launch.script.startup import sitecustomize
+from manyhands.launch.script.hook import process as hook
 from manyhands.scripts.cuda_as_cpu.translations import TABLE
 
 ROOT = Path(__file__).parents[3]
@@ -28,12 +28,12 @@ def run(folder, *words, script=None):
 
 
 def test_the_hook_has_the_same_names():
-    assert (sitecustomize._CUDA_VARIABLE, sitecustomize._CUDA_TRANSLATOR) == (
+    assert (hook._CUDA_VARIABLE, hook._CUDA_TRANSLATOR) == (
         cuda_requests.VARIABLE,
         cuda_requests.TRANSLATOR,
     )
     packages = {re.split("[.:]", owner)[0] for row in TABLE for owner in row.owners.split()}
-    assert packages - sys.stdlib_module_names == {"torch", *sitecustomize._CUDA_LIBRARIES}
+    assert packages - sys.stdlib_module_names == {"torch", *hook._CUDA_LIBRARIES}
 
 
 @pytest.mark.e2e("written_for_gpu.py")

@@ -2,7 +2,8 @@
 
 launcher         checks the request, and starts ``python script.py`` or the command
 record           what the command asks of the script's Python
-startup          the hook in each interpreter, which reads that, waits for torch and reports at exit
+startup          the ``sitecustomize`` of each interpreter, which loads the hook
+hook             reads the record, waits for torch and reports at exit
 script_end       tells a worker's job how its script has ended
 exit_status      turns that into a status and a description
 rank_notes       lets a rank tell the command why it has failed

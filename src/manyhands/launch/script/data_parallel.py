@@ -1,14 +1,20 @@
 """Notices a script's `DistributedDataParallel`, and only then loads the code that exchanges its gradients."""
 
+from __future__ import annotations
+
 import os
 import pkgutil
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands._internal.torch_patches import intercept_torch
+
+if TYPE_CHECKING:
+    from manyhands.launch.script.hook.imports import StandardLibrary
+    from manyhands.launch.script.hook.report import ProcessReport
 
 dist: Any = torch.distributed
 
@@ -16,13 +22,13 @@ dist: Any = torch.distributed
 _HOOKS = "manyhands.scripts.ddp.hooks:DataParallelHooks"
 
 
-def watch_data_parallel(process: Any) -> None:
-    """Patch the class for the rest of a `ScriptProcess`."""
+def watch_data_parallel(report: ProcessReport, library: StandardLibrary) -> None:
+    """Patch the class for the rest of this process."""
     hooks: list[Any] = []
 
     def create(initialize: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         if not hooks:
-            process.call_with_standard_library(lambda: hooks.append(pkgutil.resolve_name(_HOOKS)(process)))
+            library.call(lambda: hooks.append(pkgutil.resolve_name(_HOOKS)(report)))
         hooks[0].announce()
         initialize(*args, **kwargs)
         hooks[0].note_module(args[0])

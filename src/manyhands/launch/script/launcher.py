@@ -16,7 +16,6 @@ from manyhands._internal.files import check_regular
 from manyhands._internal.host import placement, system
 from manyhands.errors import BadInput
 from manyhands.launch.script.record import StartRecord, format_cpus
-from manyhands.launch.script.startup import sitecustomize
 
 #: A word of Python's command line: switches, then perhaps an option that takes a value, and that value.
 _PYTHON_OPTIONS = re.compile(r"-(?=\w)([^cmWX]*)([cmWX]?)(.*)", re.DOTALL)
@@ -148,6 +147,8 @@ def list_python_options() -> list[str]:
 
 def supervise(command: Sequence[str], *, is_quiet: bool, report: Path | None) -> int:
     """Run any program with all its Pythons accelerated, report on them, and return its exit status."""
+    from manyhands.launch.script.hook.report import remove_folder
+
     record = make_record()
     try:
         status = system.run_in_foreground([os.path.abspath(command[0]), *command[1:]], record.export(os.environ))
@@ -156,17 +157,18 @@ def supervise(command: Sequence[str], *, is_quiet: bool, report: Path | None) ->
     else:
         report_children(record.folder, prints="never" if is_quiet else "always", path=str(report or ""))
     finally:
-        sitecustomize.remove_folder(record.folder)
+        remove_folder(record.folder)
     return status
 
 
 def report_children(folder: str, *, prints: str, path: str = "") -> None:
     """Deliver the report of a command that has itself run no script."""
     from manyhands.engine.acceleration_report import AccelerationReport
+    from manyhands.launch.script.hook.report import deliver_report
     from manyhands.launch.script.reports import format_reports
 
     nothing = AccelerationReport.from_dict({"obstacle": "the command has neither trained nor evaluated a model"})
-    sitecustomize.deliver_report(*format_reports(nothing, folder, prints=prints), path=path)
+    deliver_report(*format_reports(nothing, folder, prints=prints), path=path)
 
 
 def make_record() -> StartRecord:

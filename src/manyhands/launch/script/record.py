@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from manyhands._internal.host import placement
-from manyhands.launch.script.startup import sitecustomize
+from manyhands.launch.script.hook.variables import read_record, write_record
 
 #: The variables of Python that commands set for their scripts.
 _OWN_VARIABLES = "PYTHONHASHSEED", "PYTHONUNBUFFERED"
@@ -53,11 +53,11 @@ class StartRecord:
         """Return the environment ``base``, in which each Python now runs the hook with this record."""
         if sys.flags.ignore_environment:  # Python's options -E and -I would also turn the hook off
             base = {name: x for name, x in base.items() if not name.startswith("PYTHON") or name in _OWN_VARIABLES}
-        hook = os.path.dirname(os.path.abspath(sitecustomize.__file__))
+        hook = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
         variables = {**base, "PYTHONPATH": os.pathsep.join(filter(None, (hook, base.get("PYTHONPATH"))))}
         if self.threads:
             _set_thread_variables(variables, self.threads)
-        sitecustomize.write_record(vars(self) | {"workspace": self.workspace or read_field("workspace")}, variables)
+        write_record(vars(self) | {"workspace": self.workspace or read_field("workspace")}, variables)
         return variables
 
 
@@ -75,12 +75,12 @@ def _set_thread_variables(variables: dict[str, str], threads: str) -> None:
 
 def read_field(name: str) -> str:
     """Return a field that this process has inherited."""
-    return sitecustomize.read_record().get(name, "")
+    return read_record().get(name, "")
 
 
 def update_record(**fields: str) -> None:
     """Change the record that this process's children inherit."""
-    sitecustomize.write_record(sitecustomize.read_record() | fields, os.environ)
+    write_record(read_record() | fields, os.environ)
 
 
 def read_options() -> dict[str, Any]:

@@ -29,7 +29,7 @@ from manyhands.engine.adoption import Adopter
 from manyhands.engine.patches import checks
 from manyhands.engine.tape import support
 from manyhands.launch.script.compiler_import import DEFAULT_DDP_MODE, CompilerImport
-from manyhands.launch.script.startup.sitecustomize import ImportWatcher
+from manyhands.launch.script.hook.imports import ImportWatcher
 
 #: A loop changes in its last step, when its results are placeholders and its tables are in use.
 STEPS = 6

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from manyhands._internal.torch_compat.compiler import COMPILER_MODULE, is_compiler_loaded
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.engine.tape import Follower
-from manyhands.launch.script.startup.sitecustomize import ImportWatcher
+from manyhands.launch.script.hook.imports import ImportWatcher
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.parallel.interfaces import Strategy
 from manyhands.parallel.strategies.parameter_server.server import run_servers

@@ -30,7 +30,7 @@ from manyhands._internal.torch_compat.devices import (
     substitute_attribute,
 )
 from manyhands._internal.torch_patches import Patch, patch_torch
-from manyhands.launch.script.startup.sitecustomize import ImportWatcher
+from manyhands.launch.script.hook.imports import ImportWatcher
 from manyhands.launch.script.tracebacks import explain_cuda_errors
 from manyhands.scripts.cuda_as_cpu import (
     attention,

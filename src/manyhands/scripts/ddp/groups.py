@@ -24,7 +24,7 @@ from manyhands.communication.transports.shared.neighbors import (
 )
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.errors import CommunicationError, DeadlineExceeded
-from manyhands.launch.script.startup.sitecustomize import ScriptProcess
+from manyhands.launch.script.hook.report import ProcessReport
 
 #: How long the process that prints the report waits for the other ranks' parts of it.
 REPORT_WAIT_S = 2.0
@@ -33,8 +33,8 @@ REPORT_WAIT_S = 2.0
 class ScriptGroups:
     """The communicators of one rank. ``timeout_s`` replaces that of the script's groups, unless it is 0."""
 
-    def __init__(self, process: ScriptProcess, *, timeout_s: float, shares_memory: bool) -> None:
-        self._process = process
+    def __init__(self, report: ProcessReport, *, timeout_s: float, shares_memory: bool) -> None:
+        self._report = report
         self._timeout_s = timeout_s
         self._name = os.urandom(8).hex()
         self._machine = identify_machine() if shares_memory else self._name
@@ -98,10 +98,10 @@ class ScriptGroups:
             raise
 
     def _find_communicator(self, group: Any, timeout_s: float) -> Communicator:
-        own = [self._name, self._machine, self._process.folder, os.urandom(8).hex()]
+        own = [self._name, self._machine, self._report.folder, os.urandom(8).hex()]
         names, machines, folders, tokens = zip(*_gather(own, group), strict=True)
         if group.size() == dist.get_world_size():
-            self._process.leave_report_to(folders[machines.index(self._machine)])
+            self._report.leave_to(folders[machines.index(self._machine)])
         if (key := f"{names}") not in self._by_members:
             self._by_members[key] = self._connect(group, machines, tokens[0], timeout_s)
             self._by_members[key].context = self.context
@@ -134,7 +134,7 @@ class ScriptGroups:
             shared.leave()
         for comm in self._by_members.values():
             comm.close()
-        deadline = time.monotonic() + REPORT_WAIT_S * self._process.is_first
+        deadline = time.monotonic() + REPORT_WAIT_S * self._report.is_first
         while time.monotonic() < deadline and not all(shared.have_all_left() for shared in self._shared):
             time.sleep(0.01)
 

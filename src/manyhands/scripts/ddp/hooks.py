@@ -25,9 +25,9 @@ from manyhands.communication.gradients.exchange import choose_bucket_B
 from manyhands.communication.transports.gloo.communicator import stop_loop_preemption
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.errors import BadInput
+from manyhands.launch.script.hook.report import ProcessReport
 from manyhands.launch.script.record import read_options
 from manyhands.launch.script.reports import ExchangeReport
-from manyhands.launch.script.startup.sitecustomize import ScriptProcess
 from manyhands.scripts.ddp import stops
 from manyhands.scripts.ddp.buckets import BucketExchange
 from manyhands.scripts.ddp.groups import ScriptGroups
@@ -44,8 +44,8 @@ def _list_trained(parallel: Any) -> list[int]:
 class DataParallelHooks:
     """Patches the class for the rest of this process. A module gets its hook at its first use, unless it has one."""
 
-    def __init__(self, process: ScriptProcess) -> None:
-        self._process = process
+    def __init__(self, report: ProcessReport) -> None:
+        self._report = report
         self._options = read_options()
         self._strategy, self._compressor = find_scheme(self._options)
         self._scheme = format_scheme(self._options)
@@ -78,7 +78,7 @@ class DataParallelHooks:
                 transport == "auto" or get_transport(transport).shares_memory
             )
             timeout_s = self._options.get("timeout_s", 0.0)
-            self._groups = ScriptGroups(self._process, timeout_s=timeout_s, shares_memory=shares_memory)
+            self._groups = ScriptGroups(self._report, timeout_s=timeout_s, shares_memory=shares_memory)
             self._watchers: dict[str, stops.StopWatcher] = {}  # by the name of the process group
             util.Finalize(None, self._finish, exitpriority=0)  # multiprocessing's children skip atexit
         if self._is_wanted and dist.is_initialized() and "fake" not in dist.get_backend_config():
@@ -202,7 +202,7 @@ class DataParallelHooks:
         while self._watchers:
             self._watchers.popitem()[1].close()
         groups, counters = self._groups, self._groups.context.counters
-        if groups.route and self._process.folder:
+        if groups.route and self._report.folder:
             ExchangeReport(
                 groups.exchanges,
                 groups.route if self._compressor is None else f"{groups.route}, as {self._compressor}",
@@ -211,6 +211,6 @@ class DataParallelHooks:
                 str(self._strategy or ""),
                 groups.own_steps,
                 str((groups.clock.meter and groups.clock.meter.collect()) or ""),
-            ).publish(self._process.folder)
-            self._process.publish()
+            ).publish(self._report.folder)
+            self._report.publish()
         groups.close()

@@ -18,8 +18,8 @@ from manyhands.engine.tape import support
 from manyhands.errors import BadInput, EscapingFormatter, PeerLost
 from manyhands.launch.script.compiler_import import CompilerImport
 from manyhands.launch.script.exit_status import check_exit, describe_exit, flush_files
+from manyhands.launch.script.hook.imports import ImportWatcher
 from manyhands.launch.script.record import read_field
-from manyhands.launch.script.startup.sitecustomize import ImportWatcher
 from manyhands.launch.script_worker import ScriptSkipped
 from manyhands.launch.supervision.failures import FailureReport, format_user_traceback
 from manyhands.launch.worker_process import WorkerContext

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from types import ModuleType
 from typing import Any
 
-from manyhands.launch.script.startup.sitecustomize import ImportWatcher
+from manyhands.launch.script.hook.imports import ImportWatcher
 from manyhands.scripts.workspace import paths
 from manyhands.scripts.workspace.paths import LINK_MARK, choose_target, is_own, is_source, is_within
 

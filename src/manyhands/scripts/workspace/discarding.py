@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from manyhands.launch.script.startup.sitecustomize import read_record, write_record
+from manyhands.launch.script.hook.variables import read_record, write_record
 from manyhands.scripts.workspace import overlay, places, seccomp
 from manyhands.scripts.workspace.paths import is_source
 from manyhands.scripts.workspace.plan import Workspace, WorkspacePlan
