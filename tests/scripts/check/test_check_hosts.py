@@ -127,4 +127,4 @@ def test_a_timeout_on_one_host_does_not_hide_an_error_on_another(tmp_path, peer_
     outcomes = [RankOutcome([], timeout, ""), RankOutcome([], failure, "")]
     ranks = SimpleNamespace(facts=None, scratch=tmp_path, run_together=lambda *_: outcomes)
     with pytest.raises(error):
-        LaunchedDryRun("train.py", ranks, folder=tmp_path, unprotected=False).run_together({}, lambda *_: False)
+        LaunchedDryRun("train.py", ranks, folder=tmp_path, unprotected=False).launch(None, lambda *_: False, 60)

@@ -28,7 +28,7 @@ from manyhands.launch.script.record import read_field
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.parallel.strategies.parameter_server.server import run_servers
 from manyhands.scripts.advise.stopwatch import MIN_STEPS, ScriptStopwatch, describe_loader
-from manyhands.scripts.dry_run.launch import hide_launcher, reject_exit
+from manyhands.scripts.dry_run.job import hide_launcher, reject_exit
 from manyhands.scripts.run import torchrun
 from manyhands.scripts.run.host_groups import confine_gloo
 from manyhands.scripts.run.job import defer_compiler

@@ -7,11 +7,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
-from manyhands.scripts.advise import job
+from manyhands.errors import BadInput
+from manyhands.scripts.advise.job import work
 from manyhands.scripts.advise.stopwatch import MIN_STEPS, ScriptTiming
+from manyhands.scripts.dry_run.job import DryRunJob
 from manyhands.scripts.dry_run.launch import ScriptDryRun, scratch_folder
-from manyhands.scripts.dry_run.ranks import DryRunner, LaunchedDryRun, RankJob
+from manyhands.scripts.dry_run.ranks import DryRunner
 
 
 @dataclass(frozen=True)
@@ -55,55 +56,36 @@ class AdviseRunner(DryRunner):
             latest.update(report if rank == 0 else {})
             return "stopped" in latest or (setup.is_on_hosts and "timing" in latest)
 
-        options = {name: x for name in ("threads", "device") if (x := getattr(setup, name)) != getattr(TimedRun, name)}
-        loaders = None if setup.loaders is None else list(setup.loaders)
         deadline_s = self.timeout_s + self.seconds
-        arguments = [self.seconds, options, setup.shares, loaders, setup.is_ranked, setup.counts_passes]
         with self._open_dry_run(setup) as dry_run:
-            try:
-                if isinstance(dry_run, LaunchedDryRun):
-                    rank_job = RankJob(
-                        command=self.command,
-                        function=f"{job.__name__}:work",
-                        arguments=arguments,
-                        interim=["steps"],
-                        is_accelerated=setup.is_accelerated,
-                    )
-                    dry_run.run_together(rank_job, on_report)
-                else:
-                    dry_run.run(
-                        job.work,
-                        arguments,
-                        options={
-                            **options,
-                            "workers": setup.workers,
-                            "transport": "gloo" if setup.is_ranked else "auto",
-                        },
-                        on_report=on_report,
-                        deadline_s=deadline_s,
-                        shares_files=loaders is None,  # a script that does not join expects to be the only writer
-                        is_accelerated=setup.is_accelerated,
-                    )
-            except DeadlineExceeded:
-                if "timing" not in latest:
-                    steps = (
-                        _describe_too_few_steps(latest["steps"]) if latest["steps"] < MIN_STEPS else "no further steps."
-                    )
-                    raise BadInput(
-                        f"{script} was stopped after {deadline_s:g} s with {steps} If it needs longer, raise "
-                        f"--timeout.{dry_run.format_output(0)}"
-                    ) from None
-            except WorkerFailed as e:
-                if not (dry_run.is_denied_write(e) and "timing" in latest):
-                    raise dry_run.explain(e) from None
-                self.was_write_denied = True
+            job = self._describe(setup)
+            ending = dry_run.run(job, on_report, deadline_s=deadline_s, has_result=lambda: "timing" in latest)
+            if "timing" not in latest and ending == "timeout":
+                steps = _describe_too_few_steps(latest["steps"]) if latest["steps"] < MIN_STEPS else "no further steps."
+                raise BadInput(
+                    f"{script} was stopped after {deadline_s:g} s with {steps} If it needs longer, raise "
+                    f"--timeout.{dry_run.format_output(0)}"
+                )
             if "timing" not in latest:
                 raise BadInput(
                     f"{script} ended with {_describe_too_few_steps(latest['steps'])} Give it arguments that make it "
                     "train longer." + dry_run.format_output(0)
                 )
+            self.was_write_denied |= ending == "denied write"
             self.discarded |= dry_run.list_written_files()
         return ScriptTiming(**latest["timing"])
+
+    def _describe(self, setup: TimedRun) -> DryRunJob:
+        options = {name: x for name in ("threads", "device") if (x := getattr(setup, name)) != getattr(TimedRun, name)}
+        loaders = None if setup.loaders is None else list(setup.loaders)
+        return DryRunJob(
+            f"{work.__module__}:work",
+            [self.seconds, options, setup.shares, loaders, setup.is_ranked, setup.counts_passes],
+            is_accelerated=setup.is_accelerated,
+            options={**options, "workers": setup.workers, "transport": "gloo" if setup.is_ranked else "auto"},
+            shares_files=loaders is None,  # a script that does not join expects to be the only writer
+            interim=["steps"],
+        )
 
     @contextlib.contextmanager
     def _open_dry_run(self, setup: TimedRun) -> Iterator[ScriptDryRun]:

@@ -27,7 +27,7 @@ from manyhands.scripts.check.patching import Call, list_callers, wrap
 from manyhands.scripts.check.recorder import RecorderSettings, UpdateRecorder
 from manyhands.scripts.check.trace import Trace
 from manyhands.scripts.check.variations import speed_up_clocks
-from manyhands.scripts.dry_run.launch import hide_launcher, reject_exit
+from manyhands.scripts.dry_run.job import hide_launcher, reject_exit
 from manyhands.scripts.dry_run.seeding import seed_without_torch
 from manyhands.scripts.run.job import defer_compiler
 from manyhands.scripts.user_loop import join
@@ -38,7 +38,6 @@ from manyhands.tasks.data.loaders import random_state
 class CheckJob(TypedDict):
     """The settings of one run of `check`, as sent to its workers."""
 
-    command: list[str]
     options: dict[str, Any]  # for `mh.join`
     seed: int
     is_plain: bool  # `worker.prepare` changes nothing

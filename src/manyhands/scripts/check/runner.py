@@ -5,14 +5,15 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands.errors import BadInput, DeadlineExceeded, ManyhandsError, WorkerFailed
+from manyhands.errors import BadInput, ManyhandsError
 from manyhands.scripts.check import comparison
 from manyhands.scripts.check.draws import DrawsBySite
 from manyhands.scripts.check.job import CheckJob, run_job
 from manyhands.scripts.check.recorder import RecorderSettings
 from manyhands.scripts.check.trace import Trace
 from manyhands.scripts.check.variations import RunVariation
-from manyhands.scripts.dry_run.ranks import DryRunner, LaunchedDryRun, RankJob
+from manyhands.scripts.dry_run.job import DryRunJob
+from manyhands.scripts.dry_run.ranks import DryRunner
 from manyhands.scripts.user_loop.step.unprepared import PREPARE_EXAMPLE
 
 _SYNCHRONOUS = {"strategy": "synchronous", "compress": None}
@@ -86,7 +87,7 @@ class CheckRunner(DryRunner):
         """
         assert self.ranks is not None
         job = self._build_reference_job(())
-        outcomes = self.ranks.run_on_each_host(_describe_for_ranks(job), self._make_folder())
+        outcomes = self.ranks.run_on_each_host(self.command, _describe(job), self._make_folder())
         traces = {host: outcome.trace for host, outcome in outcomes.items() if outcome.trace is not None}
         return traces if len(traces) == len(outcomes) else {}
 
@@ -101,7 +102,6 @@ class CheckRunner(DryRunner):
         weights = self.scratch / ("aligned" if aligns_draws else "weights")
         weights.mkdir(exist_ok=True)
         return CheckJob(
-            command=self.command,
             options=options,
             seed=self.seed,
             is_plain=False,
@@ -135,33 +135,31 @@ class CheckRunner(DryRunner):
                 self.warnings.append(value)
             return bool(restarts) or len(traces) == size
 
+        def has_updates() -> bool:
+            known = partial | traces
+            return len(known) == size and bool(known[0]["updates"])
+
         dry_run = self._create_dry_run(self.scratch, self._make_folder(), is_on_ranks=size > 1)
-        try:
-            if isinstance(dry_run, LaunchedDryRun):
-                dry_run.run_together(_describe_for_ranks(job), on_report)
-            else:
-                dry_run.run(run_job, [job], options=job["options"], on_report=on_report, deadline_s=self.timeout_s)
-        except DeadlineExceeded:
+        ending = dry_run.run(_describe(job), on_report, deadline_s=self.timeout_s, has_result=has_updates)
+        if ending == "timeout":
             where = f"on {size} workers" if size > 1 else "as one process"
             raise CheckTimeout(
                 f"{script} was stopped after {self.timeout_s:g} s {where}, before it had made {self.steps} steps. "
                 f"If it needs longer, raise --timeout.{dry_run.format_output(0)}"
-            ) from None
-        except WorkerFailed as e:
+            )
+        if ending == "denied write":
             traces = partial | traces
-            if not (dry_run.is_denied_write(e) and len(traces) == size and traces[0]["updates"]):
-                raise dry_run.explain(e) from None
             self.notes.append("The script was compared until a write by compiled code or another program was rejected.")
         if not restarts and size == 1 and job["settings"]["leads"]:
             _check_usable(script, traces[0], dry_run.format_output(0))
         return [traces[rank] for rank in sorted(traces)], next(iter(restarts), None)
 
 
-def _describe_for_ranks(job: CheckJob) -> RankJob:
-    return RankJob(
-        command=job["command"],
-        function=f"{run_job.__module__}:run_job",
-        arguments=[job],
+def _describe(job: CheckJob) -> DryRunJob:
+    return DryRunJob(
+        f"{run_job.__module__}:run_job",
+        [job],
+        options=job["options"],
         interim=["warning", "partial_trace"],
         sent=Path(job["settings"]["weights_folder"]).name,
     )

@@ -10,23 +10,21 @@ import glob
 import os
 import re
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from manyhands._internal import torch_patches
-from manyhands._internal.registry import import_object
 from manyhands.communication.rendezvous_folder import PREFIX
-from manyhands.errors import BadInput, FactoryFailed, WorkerFailed
+from manyhands.errors import BadInput, DeadlineExceeded, FactoryFailed, WorkerFailed
 from manyhands.launch.groups.process_group import SubprocessGroup
 from manyhands.launch.groups.scripts import ScriptStart
 from manyhands.launch.script.launcher import list_python_words
 from manyhands.launch.script.record import StartRecord, format_cpus, format_path
 from manyhands.launch.supervision.processes import signal_workers
 from manyhands.launch.worker_group import start_script_group
-from manyhands.launch.worker_process import WorkerContext
 from manyhands.scripts.dry_run import protection
+from manyhands.scripts.dry_run.job import DryRunJob
 from manyhands.scripts.run.source import ScriptSource, check_script
 from manyhands.scripts.user_loop.plan import resolve_loop_plan
 from manyhands.scripts.workspace import discarding
@@ -35,7 +33,8 @@ from manyhands.training.plan import PlanEnvironment
 
 #: How much of a failed script's output is shown.
 LAST_LINES, LAST_B = 10, 2000
-LAUNCHER_VARIABLES = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
+
+DryRunEnding = Literal["complete", "timeout", "denied write"]
 
 
 class _DryRunComplete(Exception):
@@ -79,48 +78,56 @@ class ScriptDryRun:
 
     def run(
         self,
-        job: Callable[..., AbstractContextManager[None]],
-        arguments: Sequence[Any],
+        job: DryRunJob,
+        on_report: Callable[[int, Any], bool | None],
         *,
-        options: Mapping[str, Any],
-        on_report: Callable[[int, Any], bool],
         deadline_s: float,
-        shares_files: bool = True,
-        is_accelerated: bool = False,
-    ) -> None:
-        """Start workers from the plan ``options`` with the script inside ``job(member, *arguments)``, until
-        ``on_report`` returns True for one of their reports.
+        has_result: Callable[[], bool],
+        subject: str = "",
+    ) -> DryRunEnding:
+        """Run the job until ``on_report`` returns True for a worker's rank and report, and return how it has ended.
 
-        Without ``shares_files``, each worker sees only its own writes. If it ``is_accelerated``, it starts as
-        under `manyhands accelerate`.
+        A script that fails raises `FactoryFailed` about ``subject``. Only a rejected write does not, if the caller
+        ``has_result`` by then.
         """
+        try:
+            self.launch(job, on_report, deadline_s)
+        except DeadlineExceeded:
+            return "timeout"
+        except WorkerFailed as e:
+            if not (self._is_denied_write(e) and has_result()):
+                raise self.explain(e, subject) from None
+            return "denied write"
+        return "complete"
+
+    def launch(self, job: DryRunJob, on_report: Callable[[int, Any], bool | None], deadline_s: float) -> None:
+        """Do as `run`, but raise the workers' errors as they are."""
 
         def receive(rank: int, report: Any) -> None:
             if on_report(rank, report):
                 raise _DryRunComplete
 
-        plan = resolve_loop_plan(options, self.facts)
+        plan = resolve_loop_plan(job.options, self.facts)
         cpus = "" if ScriptSource(self.command[0]).places_itself else format_cpus()
-        record = StartRecord(cpus=cpus, threads=str(plan.threads), path=format_path())
+        start = self.make_start(job, StartRecord(cpus=cpus, threads=str(plan.threads), path=format_path()))
         transport = plan.transport if plan.workers > 1 else "single"
-        call = str(self.folder), self.first_rank, f"{job.__module__}:{job.__name__}", list(arguments)
-        start = self.make_start(record, shares_files=shares_files, is_accelerated=is_accelerated)
+        call = str(self.folder), self.first_rank, job.function, job.arguments
         with (
             open_script_group(start, transport, plan.workers, threads=plan.threads, timeout_s=plan.timeout_s) as group,
             contextlib.suppress(_DryRunComplete),
         ):
-            group.run_script(f"{__name__}:run_protected", *call, report=receive, deadline_s=deadline_s)
+            group.run_script(f"{__package__}.job:run_protected", *call, report=receive, deadline_s=deadline_s)
 
-    def make_start(self, record: StartRecord, *, is_accelerated: bool, shares_files: bool = True) -> ScriptStart:
-        """Return how to start the script in a workspace. The keywords are those of `run`."""
-        if is_accelerated:
+    def make_start(self, job: DryRunJob, record: StartRecord) -> ScriptStart:
+        """Return how to start the script in a workspace."""
+        if job.is_accelerated:
             record = dataclasses.replace(record, prints="never", folder=tempfile.mkdtemp(dir=self.folder))
         words = discarding.wrap_words(
             list_python_words(self.command, is_module=self.is_module),
             scratch=self.scratch,
             folder=self.folder,
             common=f"{glob.escape(tempfile.gettempdir())}/{PREFIX}{os.getpid()}-*",  # where the workers meet
-            shares_files=shares_files,
+            shares_files=job.shares_files,
             unprotected=self.unprotected,
         )
         return ScriptStart(words, record)
@@ -137,7 +144,7 @@ class ScriptDryRun:
             lines = file.read().decode(errors="replace").strip().splitlines()[-LAST_LINES:]
         return "\n  ".join(["\nIts last output:", *lines]) if lines else ""
 
-    def is_denied_write(self, error: WorkerFailed) -> bool:
+    def _is_denied_write(self, error: WorkerFailed) -> bool:
         """Return whether the script has probably failed because the kernel rejected a write."""
         return bool(DENIED_WRITE.search(error.reason + self.format_output(error.rank)))
 
@@ -151,13 +158,13 @@ class ScriptDryRun:
             except BadInput as e:  # Python has stopped before a worker could report that
                 reason = str(e)
         hint = ""
-        if self.is_denied_write(error):
+        if self._is_denied_write(error):
             hint = (
                 "\nThis run has no version of its own of that path, and may not change yours. Give the script a "
                 "relative path, or pass the path as an argument."
             )
         hooks = re.escape(str(Path(__file__).parent.parent))
-        traceback = re.sub(rf'  File "{hooks}.(compare|advise|check|dry_run)\W.*\n(    .*\n)*', "", error.traceback)
+        traceback = re.sub(rf'  File "{hooks}.(accelerate|advise|check|dry_run)\W.*\n(    .*\n)*', "", error.traceback)
         traceback = re.sub(rf'  File "{re.escape(torch_patches.__file__)}.*\n(    .*\n)*', "", traceback)
         start = max(traceback.find(f'  File "{os.path.abspath(script)}"'), 0)
         return FactoryFailed(subject or script, reason + hint + self.format_output(error.rank), traceback[start:])
@@ -173,26 +180,3 @@ def open_script_group(
             yield group
         finally:
             signal_workers(group.pids, "SIGKILL")
-
-
-def run_protected(member: WorkerContext, folder: str, first_rank: int, job: str, arguments: list[Any]) -> Any:
-    """Return the context of ``job`` for a worker that is in its workspace."""
-    function = import_object(job, kind="job")
-    protection.detach_worker(f"{folder}/output-{first_rank + member.comm.rank}")
-    return function(member, *arguments)
-
-
-def hide_launcher() -> None:
-    """Remove the variables with which the script's libraries would join a launcher's ranks."""
-    for name in LAUNCHER_VARIABLES:
-        os.environ.pop(name, None)
-
-
-@contextlib.contextmanager
-def reject_exit(rank: int) -> Iterator[None]:
-    """Turn a script's ``sys.exit`` into `WorkerFailed`, unless its status is 0."""
-    try:
-        yield
-    except SystemExit as e:
-        if e.code:
-            raise WorkerFailed(rank, None, f"it exited with {e.code!r}") from None

@@ -9,9 +9,9 @@ reports come back, over the ranks' own connection.
 import contextlib
 import dataclasses
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
+from typing import Any, Literal, NamedTuple, TypedDict
 
 import torch
 
@@ -24,6 +24,7 @@ from manyhands.launch.groups.process_group import START_TIMEOUT_S
 from manyhands.launch.supervision.failures import FailureReport, describe_failure, raise_cause
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.parallel.strategies.common.step_sync import all_gather_json
+from manyhands.scripts.dry_run.job import DryRunJob
 from manyhands.scripts.dry_run.launch import ScriptDryRun, scratch_folder
 from manyhands.training.json_collectives import broadcast_value, gather
 from manyhands.training.machine_facts import equalize_threads
@@ -32,25 +33,15 @@ from manyhands.training.plan import PlanEnvironment, ResolvedPlan
 #: What ends a worker that has not noticed another's failure, because it was busy or they had not connected yet.
 _WAITING_ERRORS = DeadlineExceeded.__name__, CommunicationError.__name__
 
-
-class RankJob(TypedDict):
-    """What encloses the script in each rank's child: ``function(member, *arguments)``."""
-
-    command: list[str]
-    function: str
-    arguments: list[Any]
-    #: The first keys of the reports after which a run goes on.
-    interim: list[str]
-    #: A folder in the scratch folder, which all hosts get. Its path there is the function's last argument.
-    sent: NotRequired[str]
-    is_accelerated: NotRequired[bool]
+_RunKind = Literal["together", "each_host"]
 
 
 class _RunRequest(TypedDict):
     """Rank 0's request to run a job: on all ranks ``together``, or as one process on each host."""
 
-    kind: Literal["together", "each_host"]
-    job: RankJob
+    kind: _RunKind
+    command: list[str]
+    job: dict[str, Any]  # the fields of a `DryRunJob`
     folder: str  # in the scratch folder
 
 
@@ -176,22 +167,23 @@ class LaunchedRanks:
         """Tell the other ranks to keep waiting, before a run that they have no part in."""
         broadcast_value(self.comm, {"kind": "wait"})
 
-    def run_together(self, job: RankJob, folder: Path) -> list[RankOutcome]:
+    def run_together(self, command: Sequence[str], job: DryRunJob, folder: Path) -> list[RankOutcome]:
         """Run a job with one worker on each rank."""
-        outcomes = self._request(_RunRequest(kind="together", job=job, folder=folder.name))
+        outcomes = self._request("together", command, job, folder)
         return [x._replace(failure=x.failure and self._name_host(x.failure)) for x in outcomes]
 
-    def run_on_each_host(self, job: RankJob, folder: Path) -> dict[str, RankOutcome]:
+    def run_on_each_host(self, command: Sequence[str], job: DryRunJob, folder: Path) -> dict[str, RankOutcome]:
         """Run a job as one process on each host."""
-        outcomes = self._request(_RunRequest(kind="each_host", job=job, folder=folder.name))
+        outcomes = self._request("each_host", command, job, folder)
         return {host: outcomes[self.hosts.index(host)] for host in self.hosts}
 
-    def _request(self, request: _RunRequest) -> list[RankOutcome]:
-        files = (self.scratch / request["job"]["sent"]).iterdir() if "sent" in request["job"] else ()
+    def _request(self, kind: _RunKind, command: Sequence[str], job: DryRunJob, folder: Path) -> list[RankOutcome]:
+        files = (self.scratch / job.sent).iterdir() if job.sent else ()
         for path in sorted(set(files) - self._sent):
             data = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8)
             broadcast_value(self.comm, {"kind": "file", "name": str(path.relative_to(self.scratch)), "data": data})
             self._sent.add(path)
+        request = _RunRequest(kind=kind, command=list(command), job=vars(job), folder=folder.name)
         broadcast_value(self.comm, request)
         return [RankOutcome(*outcome) for outcome in self._run(request) or ()]
 
@@ -214,12 +206,16 @@ class LaunchedRanks:
 
     def _run(self, request: _RunRequest) -> list[Any] | None:
         """Run this rank's part of a request; return all ranks' `RankOutcome` fields on rank 0. Collective."""
-        job, is_together = request["job"], request["kind"] == "together"
-        arguments = [*job["arguments"], *([str(self.scratch / job["sent"])] if "sent" in job else [])]
+        job, is_together = DryRunJob(**request["job"]), request["kind"] == "together"
+        function, arguments = job.function, [*job.arguments, *([str(self.scratch / job.sent)] if job.sent else [])]
+        if is_together:
+            function, arguments = f"{__name__}:run_joined_job", [function, arguments, self._transport, self.timeout_s]
+        options = {"workers": 1, "threads": self._threads}
+        own_job = DryRunJob(function, arguments, is_accelerated=job.is_accelerated, options=options)
         folder = self.scratch / request["folder"]
         folder.mkdir(exist_ok=True)
         dry_run = ScriptDryRun(
-            job["command"],
+            request["command"],
             self.facts,
             scratch=self.scratch,
             folder=folder,
@@ -233,21 +229,14 @@ class LaunchedRanks:
         def on_report(_: int, report: dict[str, Any]) -> bool:
             nonlocal has_waited
             reports.append(report)
-            if next(iter(report)) not in ("stranded", *job["interim"]):
+            if next(iter(report)) not in ("stranded", *job.interim):
                 has_waited = True
                 self.comm.barrier()  # before the child is killed: the other workers may still need it for their step
             return has_waited
 
         try:
             if is_together or self._is_first_on_host:
-                dry_run.run(
-                    run_joined_job if is_together else import_object(job["function"], kind="job"),
-                    [job["function"], arguments, self._transport, self.timeout_s] if is_together else arguments,
-                    options={"workers": 1, "threads": self._threads},
-                    on_report=on_report,
-                    deadline_s=self.timeout_s,
-                    is_accelerated=job.get("is_accelerated", False),
-                )
+                dry_run.launch(own_job, on_report, self.timeout_s)
         except ManyhandsError as e:
             if has_waited:  # the ranks' own connection has failed
                 raise
@@ -268,22 +257,22 @@ class LaunchedRanks:
 
 
 class LaunchedDryRun(ScriptDryRun):
-    """A `ScriptDryRun` of a `RankJob` whose workers are on the launcher's ranks; for rank 0."""
+    """A `ScriptDryRun` whose workers are on the launcher's ranks; for rank 0."""
 
     def __init__(self, command: list[str], ranks: LaunchedRanks, *, folder: Path, unprotected: bool) -> None:
         super().__init__(command, ranks.facts, scratch=ranks.scratch, folder=folder, unprotected=unprotected)
         self._ranks = ranks
         self._outcomes: list[RankOutcome] = []
 
-    def run_together(self, job: RankJob, on_report: Callable[[int, Any], bool]) -> None:
+    def launch(self, job: DryRunJob, on_report: Callable[[int, Any], bool | None], deadline_s: float) -> None:
         """Run the job to its end on all ranks, and then pass their reports to ``on_report``. Raise the cause of their
-        failures, unless it has returned True for one.
+        failures, unless it has returned True for one. The ranks have their own deadline.
         """
-        self._outcomes = self._ranks.run_together(job, self.folder)
+        self._outcomes = self._ranks.run_together(self.command, job, self.folder)
         is_complete = False
         for rank, outcome in enumerate(self._outcomes):
             for report in outcome.reports:
-                is_complete |= on_report(rank, report)
+                is_complete |= bool(on_report(rank, report))
         if not is_complete:
             failures = [outcome.failure for outcome in self._outcomes if outcome.failure is not None]
             raise_cause(sorted(failures, key=lambda failure: failure.kind in _WAITING_ERRORS))

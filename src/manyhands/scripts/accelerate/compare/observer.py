@@ -28,7 +28,7 @@ from manyhands.scripts.accelerate.compare.start import start_times_s
 from manyhands.scripts.check.comparison import PERTURBATION
 from manyhands.scripts.check.patching import Call
 from manyhands.scripts.check.trace import sample_elements
-from manyhands.scripts.dry_run.launch import reject_exit
+from manyhands.scripts.dry_run.job import reject_exit
 from manyhands.scripts.dry_run.step_events import StepEvents, StepListener
 
 #: The number of elements that a snapshot takes from each tensor.

@@ -6,10 +6,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from manyhands._internal.host.exit_codes import describe_exit_code
-from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
+from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.script.record import StartRecord, format_cpus
 from manyhands.scripts.accelerate.compare.observer import RunMode
 from manyhands.scripts.accelerate.compare.verdict import AccelerationVerdict, ObservedRun, judge_runs
+from manyhands.scripts.dry_run.job import DryRunJob
 from manyhands.scripts.dry_run.launch import ScriptDryRun, check_system, open_script_group, scratch_folder
 from manyhands.training.machine_facts import collect_machine_environment
 
@@ -55,32 +56,37 @@ def compare(
             else:
                 vars(result).update(report)
 
+        def has_result() -> bool:
+            return bool(result.steps or result.samples)
+
         subject = f"{command[0]} {_RUN_NAMES[mode]}"
         progress(f"running {subject}")
+        job = DryRunJob(f"{__package__}.observer:observe_script", [mode], is_accelerated=mode == "accelerated")
         with scratch_folder() as folder:
-            dry_run = ScriptDryRun(
-                command, facts, scratch=folder, folder=folder, unprotected=unprotected, is_module=is_module
-            )
-            settings = json.dumps({"output": str(folder / "output-0")})
-            record = StartRecord(role=f"{__package__}.start:prepare", settings=settings, cpus=format_cpus())
-            start = dry_run.make_start(record, is_accelerated=mode == "accelerated")
-            try:
-                with open_script_group(start, "single", 1, threads=0, timeout_s=timeout_s) as group:
-                    group.run_script(
-                        f"{__package__}.observer:observe_script", mode, report=on_report, deadline_s=timeout_s
-                    )
-            except DeadlineExceeded:
+            dry_run = _WholeRun(command, facts, folder, folder, unprotected=unprotected, is_module=is_module)
+            ending = dry_run.run(job, on_report, deadline_s=timeout_s, has_result=has_result, subject=subject)
+            if ending == "timeout":
                 raise BadInput(
                     f"{subject} was stopped after {timeout_s:g} s. Give it arguments for a shorter training, or raise "
                     f"--timeout.{dry_run.format_output(0)}"
-                ) from None
-            except WorkerFailed as e:
-                if e.reason.endswith(describe_exit_code(0)):  # without having imported torch
-                    result.is_complete = True
-                elif not (dry_run.is_denied_write(e) and (result.steps or result.samples)):
-                    raise dry_run.explain(e, subject) from None
+                )
+        result.is_complete |= ending == "complete"  # also without having imported torch
         return result
 
     plain = run("plain")
     accelerated = run("accelerated")
     return AccelerationComparison(tuple(command), plain, accelerated, judge_runs(plain, accelerated, run))
+
+
+class _WholeRun(ScriptDryRun):
+    """Runs to its end a single script that imports torch itself, as under the real command."""
+
+    def launch(self, job: DryRunJob, on_report: Callable[[int, Any], object], deadline_s: float) -> None:
+        settings = json.dumps({"output": str(self.folder / "output-0")})
+        record = StartRecord(role=f"{__package__}.start:prepare", settings=settings, cpus=format_cpus())
+        try:
+            with open_script_group(self.make_start(job, record), "single", 1, threads=0, timeout_s=deadline_s) as group:
+                group.run_script(job.function, *job.arguments, report=on_report, deadline_s=deadline_s)
+        except WorkerFailed as e:
+            if not e.reason.endswith(describe_exit_code(0)):
+                raise
