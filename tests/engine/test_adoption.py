@@ -25,7 +25,7 @@ from manyhands.engine import acceleration as report_building
 from manyhands.engine import adoption
 from manyhands.engine.kernels.bindings import walker
 from manyhands.engine.kernels.bindings.kernels import kernel_clock
-from manyhands.engine.tape.compile import executable
+from manyhands.engine.tape.compile import torch_calls
 from manyhands.engine.tape.defer.bounds import MAX_DEAD_NODES
 from manyhands.engine.tape.policy import decisions, ledger
 from tests.engine.tape.programs import needs_library
@@ -435,7 +435,7 @@ def test_waiting_for_a_core_is_no_pause(now_s, monkeypatch):
 
 
 def test_an_operator_without_a_kernel_is_named_and_counts_as_torchs(now_s, monkeypatch):
-    monkeypatch.setattr(executable, "perf_counter", lambda: work(now_s, 0.5) or now_s[0])
+    monkeypatch.setattr(torch_calls, "perf_counter", lambda: work(now_s, 0.5) or now_s[0])
     model = build_model()
     with mh.accelerate() as acceleration:
         fit(lambda x: model(x) + model(x).detach().logcumsumexp(1), model.parameters())

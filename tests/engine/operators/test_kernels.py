@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from manyhands.engine.kernels.bindings import kernels
-from manyhands.engine.tape.compile.executable import run_kernel
+from manyhands.engine.tape.compile.encoding import run_kernel
 from tests.engine.tape.programs import needs_library
 
 

@@ -16,7 +16,8 @@ import subprocess
 import pytest
 
 from manyhands.engine.kernels.bindings import library
-from manyhands.engine.tape.compile.executable import HEAD_WORDS, Executable
+from manyhands.engine.tape.compile.encoding import HEAD_WORDS
+from manyhands.engine.tape.compile.executable import Executable
 from manyhands.engine.tape.ir.instructions import View
 
 RUN_TIMEOUT_S = 200
@@ -35,7 +36,7 @@ def pytest_configure(config):
     encode = Executable._add_kernels
 
     def add_kernels(executable, code):
-        first_word = len(executable._encoded) // 8
+        first_word = len(executable._kernels._encoded) // 8
         encode(executable, code)
         return functools.partial(run_in_driver, command, code, first_word)
 
@@ -61,7 +62,7 @@ def run_in_driver(command, code, first_word, executable):
     words, pointers, functions = [], [], []
     for kernel in code:
         start = len(words)
-        words += executable._words[first_word + start :][: HEAD_WORDS + len(kernel.arguments)].tolist()
+        words += executable._kernels.words[first_word + start :][: HEAD_WORDS + len(kernel.arguments)].tolist()
         name = f"mh_op_{kernel.name}".encode()
         functions.append(pack(start, len(name)) + name)
         for word, view in enumerate(kernel.arguments, start + HEAD_WORDS):

@@ -17,7 +17,7 @@ from manyhands._internal.host import cpus
 from manyhands.engine.kernels.bindings import library
 from manyhands.engine.kernels.bindings.kernels import load_kernel, pack, point_to
 from manyhands.engine.operators.convolution import scheduling
-from manyhands.engine.tape.compile.executable import find_kernel
+from manyhands.engine.tape.compile.encoding import find_kernel
 from manyhands.engine.tape.lower.rules.random import matches_torch
 from tests.engine.tape.programs import TIMEOUT_S, assert_lowered, needs_library
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from manyhands.engine.tape.compile.executable import run_kernel
+from manyhands.engine.tape.compile.encoding import run_kernel
 from manyhands.engine.tape.defer.costs import FLOP_S
 from manyhands.engine.tape.follow.single_calls import dispatch, large_inputs
 from tests.engine.tape.programs import needs_library

@@ -19,7 +19,7 @@ from manyhands._internal.torch_compat.tensors import storage_id
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engine.kernels.bindings.kernels import count_threads
 from manyhands.engine.operators import half_precision
-from manyhands.engine.tape.compile.executable import run_kernel
+from manyhands.engine.tape.compile.encoding import run_kernel
 from manyhands.engine.tape.ir.sizes import can_broadcast
 from manyhands.engine.tape.ir.switches import count_block
 from manyhands.engine.tape.lower.builder import MIN_PARALLEL_FLOPS

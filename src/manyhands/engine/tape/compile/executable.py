@@ -1,32 +1,27 @@
-"""Encodes optimized instructions, so that consecutive kernels are one call of the native library.
+"""A program of native kernels, between which torch computes the operators that have none.
 
-Sizes and addresses are run-time values. Binding sizes evaluates a table of expressions, places the buffers in the
-arena, and rewrites the words that depend on either.
+Binding sizes evaluates a table of expressions, places the buffers in the arena, and rewrites the words of the
+`encoding` that depend on either.
 """
 
-import collections
-import ctypes
 import functools
 import itertools
 import operator
-import struct
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from time import perf_counter
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.draws import call_operator, find_seeded_overload, fork_generator
-from manyhands._internal.torch_compat.operators import operator_name
-from manyhands.engine.kernels.bindings import kernels, library
 from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.kernels.bindings.walker import Table, WalkerRow
 from manyhands.engine.tape.compile.arena import Arena, Placement
-from manyhands.engine.tape.compile.program import BackendProgram, ShapeDependsOnValues
+from manyhands.engine.tape.compile.encoding import KernelWords, NumberTable
+from manyhands.engine.tape.compile.program import BackendProgram
+from manyhands.engine.tape.compile.torch_calls import make_torch_call
 from manyhands.engine.tape.ir import verifier
 from manyhands.engine.tape.ir.instructions import (
     Instruction,
@@ -35,45 +30,9 @@ from manyhands.engine.tape.ir.instructions import (
     ProgramBuffer,
     TorchCall,
     View,
-    flatten,
 )
-from manyhands.engine.tape.ir.reasons import Cause
-from manyhands.engine.tape.ir.sizes import Real, Size, find_last_symbol
-from manyhands.engine.tape.ir.switches import use_autocast
+from manyhands.engine.tape.ir.sizes import Real, Size
 from manyhands.engine.tape.ir.tables import compile_table, is_small_block, plan_block_copy
-
-#: The words of ``Head`` in ``runtime/program.cpp``.
-HEAD_WORDS = 3
-
-
-class _Table:
-    """The distinct numbers that a program computes from its symbols. Floats hold all sizes exactly."""
-
-    def __init__(self) -> None:
-        self._indices: dict[Any, int] = {}
-
-    def add(self, x: Any) -> int:
-        return self._indices.setdefault(x, len(self._indices))
-
-    def finish(self) -> None:
-        groups = collections.defaultdict(list)
-        for x in self._indices:
-            groups[find_last_symbol(x)].append(x)
-        groups.pop(-1, None)
-        self._values = np.array([0 if isinstance(x, Size | Real) else x for x in self._indices], np.float64)
-        self._groups = [
-            (last, np.array([self._indices[x] for x in group]), compile_table(group)) for last, group in groups.items()
-        ]
-
-    def evaluate(self, sizes: Sequence[int], earlier: Sequence[int]) -> Any:
-        """Return all numbers, given the sizes of the last call; zero for those that depend on further symbols."""
-        values = self._values
-        for last, indices, compute in self._groups:
-            if last >= len(sizes):
-                values[indices] = 0.0
-            elif sizes[: last + 1] != earlier[: last + 1]:
-                values.put(indices, compute(sizes))
-        return values
 
 
 class Executable(BackendProgram):
@@ -97,15 +56,13 @@ class Executable(BackendProgram):
         self._numbers = {buffer: number for number, buffer in enumerate([*self._placement.buffers, *movable])}
         self._addresses = np.zeros(len(self._numbers), np.int64)
         self._set_address = self._addresses.data.__setitem__
-        self._table = _Table()
+        self._table = NumberTable()
         self._size_indices = np.array([self._table.add(b.size_B) for b in self._placement.buffers], np.int64)
         varying = (b.size_B for b in self._numbers if isinstance(b.size_B, Size))
         self._varying_indices = np.array(list(map(self._table.add, varying)), np.int64)
         self._is_stale = True  # the words have old addresses
         self._getters: dict[Any, Callable[[Sequence[int]], Any]] = {}
-        self._encoded = bytearray()
-        # The position of each word that changes and its index in the table; for a pointer, also its buffer.
-        self._patches: dict[str, list[int]] = {"q": [], "d": [], "p": []}
+        self._kernels = KernelWords(self._table, self._numbers, self._addresses)
         self.parts: list[list[Callable[[Executable], None]]] = [[]]
         self._stage_bounds = [0]  # in the last part
         stages = itertools.accumulate((x in stage_ends for x in code), initial=0)
@@ -114,29 +71,17 @@ class Executable(BackendProgram):
             if kind is PauseInstruction:
                 self.parts += [[] for _ in instructions]
             elif kind is TorchCall:
-                self.parts[-1] += map(self._add_torch_call, instructions)
+                self.parts[-1] += (
+                    make_torch_call(x, self.generator_state, Executable._bind_call) for x in instructions
+                )
             else:
                 self.parts[-1].append(self._add_kernels(instructions))
             self._stage_bounds += [len(self.parts[-1])] * (instructions[-1] in stage_ends)
         self._stage_bounds.append(len(self.parts[-1]))
         self._table.finish()
-        self._words = np.frombuffer(self._encoded, np.int64)
-        self._words_address = self._words.ctypes.data
-        integers, floats, pointers = (
-            np.array(patches, np.int64).reshape(-1, 2 + (letter == "p")).T.copy()
-            for letter, patches in self._patches.items()
-        )
-        self._patches.clear()
-        self._relocations = pointers.T.copy()  # with each offset itself, once the sizes are bound
-        offsets = self._relocations[:, 1], slice(None), pointers[1]
-        #: The arrays that `bind` writes, each with its places and their indices in the table.
-        self._targets: list[tuple[Any, ...]] = [
-            x for x in ((self._words, *integers), (self._words.view(np.float64), *floats), offsets) if len(x[2])
-        ]
-        words, relocations, addresses = map(torch.from_numpy, (self._words, self._relocations, self._addresses))
-        arguments = words, relocations, len(self._relocations), addresses
-        self._relocation = np.frombuffer(_encode_alone("relocate", arguments, 1), np.int64)
-        self._relocation_address = self._relocation.ctypes.data
+        self._kernels.finish()
+        self._words_address = self._kernels.words.ctypes.data
+        self._relocation_address = self._kernels.relocation.ctypes.data
 
     # -- binding ---------------------------------------------------------------------------------------------------
 
@@ -147,8 +92,7 @@ class Executable(BackendProgram):
         old, self._storage = self._storage, None
         valid_B = self.arena_B
         values = self._table.evaluate(sizes, () if old is None else self.sizes)
-        for target, places, indices in self._targets:
-            target[places] = values[indices]
+        self._kernels.bind(values)
         self.arena_B = self._placement.place(values[self._size_indices].astype(np.int64))
         self.varying_B = float(values[self._varying_indices].sum())
         storage = self.arena.reserve(self.arena_B, old, valid_B)
@@ -235,13 +179,10 @@ class Executable(BackendProgram):
         relocate = w.when(w.fields(program, Executable)._is_stale, w.call(_load_relocation(), program))
         return w.do(relocate, *runs) if runs else w.do()
 
-    # -- encoding --------------------------------------------------------------------------------------------------
+    # -- parts -----------------------------------------------------------------------------------------------------
 
     def _add_kernels(self, code: Sequence[Kernel]) -> Callable[[Executable], None]:
-        start_B = len(self._encoded)
-        for kernel in code:
-            self._encode(kernel)
-        self._encoded += bytes(8 * HEAD_WORDS)
+        start_B = self._kernels.add(code)
         # Threads beyond the tasks of the largest kernel would only wait. A smaller kernel has a power of two.
         most = max(self.threads if isinstance(x.threads, Size) else x.threads for x in code)
         threads = self.threads if most >= self.threads else 1 << max(most.bit_length() - 1, 0)
@@ -250,56 +191,11 @@ class Executable(BackendProgram):
         run = w.run(words, threads, self.generator_state.data_ptr() if any(kernel.draws for kernel in code) else 0)
         return w.make_table("run_kernels", ["program"], w.count_time(w.any_of(run, w.call(_reject_index))))
 
-    def _encode(self, kernel: Kernel) -> None:
-        address, letters = find_kernel(kernel.name)
-        if letters is None:
-            letters = "".join(["d" if isinstance(x, (float, Real)) else "q" for x in kernel.arguments])
-        letters = "q" * HEAD_WORDS + letters.replace("P", "q")
-        words: list[Any] = [address, len(letters), kernel.threads, *kernel.arguments]
-        first = len(self._encoded) // 8
-        for index, x in enumerate(words):
-            if (kind := type(x)) is int:
-                continue
-            if kind is View and x.buffer in self._numbers:
-                offset = self._table.add(x.offset * x.dtype.itemsize)
-                self._patches["p"] += first + index, offset, self._numbers[x.buffer]
-                x = None
-            elif kind is View:
-                x = x.buffer.storage.data_ptr() + x.offset * x.dtype.itemsize
-            if isinstance(x, (Size, Real)):
-                self._patches[letters[index]] += first + index, self._table.add(x)
-                x = None
-            words[index] = 0 if x is None else x
-        self._encoded += struct.pack(letters, *words)
-
-    def _add_torch_call(self, call: TorchCall) -> Callable[[Executable], None]:
-        name, clock = operator_name(call.operator), kernels.kernel_clock
-        # These two rely on their callers for strides, which `layout` may have changed.
-        needs_contiguous = name.startswith(("native_group_norm", "native_layer_norm"))
-        generator = find_seeded_overload(call.operator) and fork_generator(self.generator_state)
-
-        def run(executable: Executable) -> None:
-            began_s = perf_counter()
-            if (bound := executable._tensors.get(call)) is None:
-                bound = executable._tensors[call] = executable._to_arguments([call.args, call.kwargs, call.results])
-            args, kwargs, targets = bound
-            if needs_contiguous:
-                args = [x.contiguous() if isinstance(x, Tensor) else x for x in args]
-            if generator is None:
-                results = call.operator(*args, **kwargs)
-            else:
-                results = call_operator(call.operator, args, kwargs, generator.set_state(executable.generator_state))
-                executable.draw_from(generator.get_state())
-            for target, result in zip(targets, flatten(results), strict=True):
-                if isinstance(target, Tensor):
-                    if target.shape != result.shape:
-                        raise ShapeDependsOnValues(f"the shape of the result of {name} changes", Cause.VARYING_SHAPE)
-                    target.copy_(result)
-            time_s = perf_counter() - began_s
-            clock.total_s += time_s
-            clock.operators_s[name] += time_s
-
-        return functools.partial(_run_without_autocast, run)
+    def _bind_call(self, call: TorchCall) -> Any:
+        """Return the arguments, the keyword arguments and the results of a call, with tensors for its views."""
+        if (bound := self._tensors.get(call)) is None:
+            bound = self._tensors[call] = self._to_arguments([call.args, call.kwargs, call.results])
+        return bound
 
     def _to_arguments(self, tree: Any) -> Any:
         if isinstance(tree, list):
@@ -309,11 +205,6 @@ class Executable(BackendProgram):
         if isinstance(tree, Size | Real):
             return self.evaluate(tree)
         return self.to_tensor(tree) if isinstance(tree, View) else tree
-
-
-def _run_without_autocast(run: Callable[[Executable], None], executable: Executable) -> None:
-    with use_autocast(None):
-        run(executable)
 
 
 @functools.cache
@@ -337,30 +228,6 @@ def _load_relocation() -> Table:
 
 def _reject_index() -> None:
     raise IndexError("an index or a target is out of range")
-
-
-def run_kernel(name: str, arguments: Sequence[Any], threads: int) -> None:
-    """Run one kernel that neither draws nor fails, on numbers and tensors."""
-    kernels.load_timed_kernel("mh_run_program", "pip", "i")(_encode_alone(name, arguments, threads), threads, None)
-
-
-def _encode_alone(name: str, arguments: Sequence[Any], threads: int) -> bytes:
-    address, letters = find_kernel(name)
-    head = address, HEAD_WORDS + len(arguments), threads
-    return kernels.pack(f"qqq{letters}qqq", (*head, *arguments, 0, 0, 0))  # an empty head ends the program
-
-
-@functools.cache
-def find_kernel(name: str) -> tuple[int, str | None]:
-    """Return a native kernel's address and the `struct` format of its arguments (None if it decodes them itself)."""
-    native = library.load()
-    assert native is not None
-    address = ctypes.cast(native[f"mh_op_{name}"], ctypes.c_void_p).value or 0
-    describe = getattr(native, f"mh_letters_{name}", None)
-    if describe is None:
-        return address, None
-    describe.restype = ctypes.c_char_p
-    return address, describe().decode().translate(str.maketrans("pif", "Pqd"))
 
 
 class NativeProgram(Executable):

@@ -17,7 +17,7 @@ from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands._internal.torch_compat.kernels import builtin_linear
 from manyhands._internal.torch_compat.tensors import is_zero_tensor
 from manyhands.engine.kernels.bindings.kernels import can_compute, count_threads
-from manyhands.engine.tape.compile.executable import run_kernel
+from manyhands.engine.tape.compile.encoding import run_kernel
 from manyhands.engine.tape.defer.costs import BYTE_S, FLOP_S
 from manyhands.engine.tape.defer.inputs import is_plain_input
 from manyhands.engine.tape.follow.single_calls.native_call import CallRule, NativeCall
