@@ -82,11 +82,14 @@ class _WholeRun(ScriptDryRun):
     """Runs to its end a single script that imports torch itself, as under the real command."""
 
     def launch(self, job: DryRunJob, on_report: Callable[[int, Any], object], deadline_s: float) -> None:
+        def receive(rank: int, report: Any) -> None:
+            on_report(rank, report)
+
         settings = json.dumps({"output": str(self.folder / "output-0")})
         record = StartRecord(role=f"{__package__}.start:prepare", settings=settings, cpus=format_cpus())
         try:
             with open_script_group(self.make_start(job, record), "single", 1, threads=0, timeout_s=deadline_s) as group:
-                group.run_script(job.function, *job.arguments, report=on_report, deadline_s=deadline_s)
+                group.run_script(job.function, *job.arguments, report=receive, deadline_s=deadline_s)
         except WorkerFailed as e:
             if not e.reason.endswith(describe_exit_code(0)):
                 raise
