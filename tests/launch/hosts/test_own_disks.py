@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.launch.worker_group import start_worker_group
+from manyhands.tasks.optim.optimizers import with_lr
 from manyhands.training.checkpoints import checkpoint
 from tests.scripts.user_loop.launching import PATIENCE_S, ended
 from tests.scripts.user_loop.running import assert_all_equal, fresh
@@ -53,7 +54,7 @@ def run_command(root, hosts, words):
 def test_the_command_resumes_with_the_plan_of_the_only_host_that_has_the_run(tmp_path):
     run_command(tmp_path, "ab", "--data digits --lr 0.02 --engine eager --log none --steps 3 --out run")
     run_command(tmp_path, "cb", "--resume --out run --steps 5")
-    task = mh.Task(data="digits", steps=5, optimizer=mh.optim.optimizers.with_lr(mh.Task().optimizer, 0.02))
+    task = mh.Task(data="digits", steps=5, optimizer=with_lr(mh.Task().optimizer, 0.02))
     expected = mh.train(task, mh.Plan(workers=1, engine="eager"), progress=False).state
     for host, steps in {"a": [3], "b": [3, 5], "c": [3, 5]}.items():
         assert list_steps(tmp_path / host / "run") == steps
