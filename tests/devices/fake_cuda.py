@@ -228,7 +228,7 @@ class _OperatorRules(TorchDispatchMode):
             if len(set(kinds)) > 1:
                 GPUS.wait("copy to GPU" if kinds[0].type == "cuda" else "copy to host")
             return at[0][2]
-        if name in _INDEXING or name == "aten::index_fill_":  # which torch 2.16 makes of ``x[:, [0, 2]] = 0`` on a CPU
+        if name in _INDEXING or name.startswith("aten::index_fill"):  # torch 2.16 makes that of x[:, [0, 2]] = 0
             whole = at[0][2]
             for argument, x, p in at[1:]:
                 index = argument.name in ("indices", "index")
