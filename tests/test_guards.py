@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch.distributed
 
-from manyhands._internal.host.system import create_memory_file
+from manyhands._internal.host.pages import create_memory_file
 from tests import guards
 from tests.guards import Snapshot, leaks
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until

@@ -148,7 +148,7 @@ class PingPong:
         cores = sorted(os.sched_getaffinity(0))
         if len(cores) > 1:
             # Not at the top: `--store` imports this module before it checks which manyhands is installed.
-            from manyhands._internal.host.system import create_memory_file
+            from manyhands._internal.host.pages import create_memory_file
 
             fd = create_memory_file("ping-pong")
             os.ftruncate(fd, 4096)

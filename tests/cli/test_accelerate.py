@@ -152,8 +152,8 @@ def test_the_script_goes_on_if_acceleration_fails_to_start():
 
 
 def test_a_system_without_exec_waits_for_the_script(monkeypatch, capfd):
-    monkeypatch.setattr(launcher.system, "IS_WINDOWS", True)
-    monkeypatch.setattr(launcher.system, "_call_windows", lambda *_, **__: 0)
+    monkeypatch.setattr("manyhands._internal.host.system.IS_WINDOWS", True)
+    monkeypatch.setattr("manyhands._internal.host.system.call_windows", lambda *_, **__: 0)
     Path("train.py").write_text("raise SystemExit(7)")
     assert launcher.launch(["train.py"], is_module=False, is_quiet=False, report=None) == 7
     assert capfd.readouterr().err == NO_TORCH

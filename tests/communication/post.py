@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from manyhands._internal.host.system import retry_while_open
+from manyhands._internal.host.file_system import retry_while_open
 from manyhands.communication.communicator import DONE, Communicator, Received, Work, make_length_error
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transport import Rendezvous, StartMethod, Transport, WorkerSlot

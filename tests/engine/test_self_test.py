@@ -133,7 +133,7 @@ def test_a_process_waits_for_the_verdict_of_another(monkeypatch):
 
     monkeypatch.setattr(support, "run_self_test", lambda: "it ran twice")
     monkeypatch.setattr(
-        "manyhands._internal.host.system.time", SimpleNamespace(monotonic=float, sleep=finish_other_test)
+        "manyhands._internal.host.file_system.time", SimpleNamespace(monotonic=float, sleep=finish_other_test)
     )
     with contextlib.ExitStack() as other:
         other.enter_context(support._take_turn())

@@ -101,7 +101,7 @@ def test_windows_reports_cores_affinity_and_memory(monkeypatch, pretend, name):
             arguments[1].raw, arguments[2]._obj.value = records, len(records)
         return 1
 
-    monkeypatch.setattr(system, "_call_windows", call)
+    monkeypatch.setattr(system, "call_windows", call)
     pretend("win32")
     affinity = 2**64 - 1
     assert cpus.describe_machine() == MACHINES[name]._replace(node_cores=None)

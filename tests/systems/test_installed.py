@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from manyhands._internal import files
-from manyhands._internal.host import socket_paths, system
+from manyhands._internal.host import file_system, socket_paths, system
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.engine.kernels.bindings import library
 from tests.test_documentation import ROOT, blocks
@@ -44,10 +44,11 @@ print(model[0].weight.flatten().tolist())
 ENDLESS = """
 import os, signal, sys, threading
 import manyhands as mh
+from manyhands._internal.host import file_system
 from manyhands._internal.host import system
 
 worker = mh.join()
-system.lock_file(os.open(f"{worker.rank}.lock", os.O_RDWR | os.O_CREAT))
+file_system.lock_file(os.open(f"{worker.rank}.lock", os.O_RDWR | os.O_CREAT))
 try:
     print("started", flush=True)
     print("started", file=sys.stderr)
@@ -122,7 +123,7 @@ def test_the_study_runs_natively(folder):
 
 def is_unlocked(path):
     with path.open("r+") as file:
-        return system.lock_file(file.fileno())
+        return file_system.lock_file(file.fileno())
 
 
 @pytest.mark.parametrize("ending", ["ctrl-c", "kill"])
@@ -148,7 +149,7 @@ def test_workers_end_with_their_launcher(folder, ending):
 def test_a_file_is_replaced_although_a_reader_has_it_open(folder, monkeypatch):
     (path := folder / "status.json").write_text("old")
     with path.open() as reader:
-        monkeypatch.setattr(system.time, "sleep", lambda _: reader.close())
+        monkeypatch.setattr(file_system.time, "sleep", lambda _: reader.close())
         with files.open_atomic(path) as file:
             file.write("new")
     assert path.read_text() == "new"

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from manyhands import testing
-from manyhands._internal.host import futex, process_memory, system
+from manyhands._internal.host import futex, pages, process_memory, system
 from manyhands.cli.diagnostics import doctor
 from manyhands.engine.kernels.bindings import library
 from manyhands.errors import BadInput
@@ -71,7 +71,7 @@ def test_commands_work_or_suggest_an_alternative_on_macos(tmp_path):
 @pytest.mark.parametrize(("platform", "peak_B"), [("linux", 5120), ("darwin", 5)])
 def test_the_peak_of_memory_is_in_bytes_without_proc(tmp_path, monkeypatch, platform, peak_B):
     monkeypatch.setattr(process_memory, "_PROC_SELF", tmp_path)
-    monkeypatch.setattr(system, "sys", SimpleNamespace(platform=platform))
+    monkeypatch.setattr(pages, "sys", SimpleNamespace(platform=platform))
     monkeypatch.setattr(resource, "getrusage", lambda _: SimpleNamespace(ru_maxrss=5))
     assert process_memory.get_peak_B() == peak_B
 
@@ -89,7 +89,7 @@ def test_ordered_words_are_those_of_the_memory():
 
 def test_a_python_without_memfd_create_still_has_memory_files(monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
-    with open(system.create_memory_file("conda"), "rb") as file:
+    with open(pages.create_memory_file("conda"), "rb") as file:
         assert os.readlink(f"/proc/self/fd/{file.fileno()}").startswith("/memfd:conda")
         assert not os.get_inheritable(file.fileno())
 

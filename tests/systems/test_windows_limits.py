@@ -12,7 +12,7 @@ import safetensors.torch
 import torch
 
 import manyhands as mh
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system, process_control, system
 from manyhands.engine.tape.compile.arena import HUGE_PAGE_B, Arena
 from manyhands.errors import BadInput
 from manyhands.research.studies.runner.single_run import RunFolder
@@ -23,7 +23,7 @@ from manyhands.training.results import WeightFiles
 
 @pytest.mark.parametrize("senders", [[], [0], [99], [3, 59, 60, 64]])
 def test_a_launcher_waits_for_a_hundred_workers(senders):
-    with contextlib.ExitStack() as stack, system._PipeSelector() as selector:
+    with contextlib.ExitStack() as stack, process_control._PipeSelector() as selector:
         for rank in range(100):
             near, far = map(stack.enter_context, multiprocessing.Pipe())
             selector.register(near, selectors.EVENT_READ, rank)
@@ -34,7 +34,7 @@ def test_a_launcher_waits_for_a_hundred_workers(senders):
 
 def read_committed_B(address):
     region = (ctypes.c_uint64 * 6)()  # MEMORY_BASIC_INFORMATION
-    system._call_windows("VirtualQuery", address, region, ctypes.sizeof(region))
+    system.call_windows("VirtualQuery", address, region, ctypes.sizeof(region))
     return region[3] if region[4] & 0x1000 else 0
 
 
@@ -116,7 +116,7 @@ def test_an_earlier_run_that_cannot_be_moved_is_not_replaced(tmp_path, monkeypat
     save()
     before = read_files()
     monkeypatch.setattr(Path, "rename", rename_unless_open)
-    monkeypatch.setattr(system, "RENAME_TIMEOUT_S", 0)
+    monkeypatch.setattr(file_system, "RENAME_TIMEOUT_S", 0)
     with pytest.raises(BadInput, match=r"checkpoints is of an earlier run, and cannot be moved .*Access is denied"):
         save()
     assert read_files() == before

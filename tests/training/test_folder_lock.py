@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import manyhands as mh
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system
 from manyhands._internal.host.folder_lock import LOCK_FILE, FolderLock, check_free
 from manyhands.errors import BadInput
 from tests.training.factories import HERE
@@ -125,6 +125,6 @@ def test_inaccessible_study_folder_is_rejected(tmp_path, monkeypatch):
 def test_waiting_for_a_held_file_ends_at_the_deadline(tmp_path):
     with open(tmp_path / "file", "ab") as waiting:
         with open(tmp_path / "file", "ab") as holding:
-            assert system.lock_file(holding.fileno())
-            assert not system.lock_file(waiting.fileno(), timeout_s=0.01)
-        assert system.lock_file(waiting.fileno())
+            assert file_system.lock_file(holding.fileno())
+            assert not file_system.lock_file(waiting.fileno(), timeout_s=0.01)
+        assert file_system.lock_file(waiting.fileno())

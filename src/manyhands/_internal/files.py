@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, TextIO
 
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system
 from manyhands._internal.number_checks import MAX_DEPTH, MAX_FILE_B, MAX_INTEGER
 
 #: Byte-order marks and their encodings; UTF-32 comes first, as its mark begins with UTF-16's.
@@ -114,7 +114,7 @@ def atomic_path(path: Path) -> Iterator[Path]:
         yield new_path
         with open(new_path, "r+b") as file:  # Windows syncs only a file that is open for writing
             os.fsync(file.fileno())
-        system.retry_while_open(new_path.replace, path)
+        file_system.retry_while_open(new_path.replace, path)
     finally:
         new_path.unlink(missing_ok=True)
 

@@ -5,7 +5,7 @@ import math
 import sys
 from typing import Any, TypeGuard
 
-from manyhands._internal.host import system
+from manyhands._internal.host import pages
 from manyhands.errors import BadInput
 
 #: A file that is parsed: a config, study, cluster or schedule. A full calibration is the largest, at under 1 MB.
@@ -57,7 +57,7 @@ def read_process_memory_B() -> int:
     """Return the machine's memory, or this process's lower limit (``ulimit -v``, ``-d``); huge if unknown."""
     sizes_B = [MAX_INTEGER]
     with contextlib.suppress(AttributeError, OSError, ValueError):
-        sizes_B.append(system.read_physical_memory_B())
+        sizes_B.append(pages.read_physical_memory_B())
     with contextlib.suppress(ImportError):
         import resource
 

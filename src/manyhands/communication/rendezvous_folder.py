@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system, system
 from manyhands.communication.transport import Rendezvous
 
 PREFIX = "manyhands-"
@@ -36,7 +36,7 @@ class RendezvousFolder(Rendezvous):
         unnamed_lock = self.path / (LOCK_FILE if system.IS_WINDOWS else f".{LOCK_FILE}")
         self._lock = os.open(unnamed_lock, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         with contextlib.suppress(OSError):  # a file system without locks: then nobody can clean up either
-            if system.lock_file(self._lock):
+            if file_system.lock_file(self._lock):
                 unnamed_lock.rename(self.path / LOCK_FILE)
 
     def close(self) -> None:
@@ -58,7 +58,7 @@ def _find_abandoned_folders(place: Path) -> Iterator[Path]:
         with contextlib.suppress(OSError):
             lock = os.open(folder / LOCK_FILE, os.O_RDWR | getattr(os, "O_NOFOLLOW", 0))
             try:
-                is_free = system.lock_file(lock)
+                is_free = file_system.lock_file(lock)
             finally:
                 os.close(lock)
             if is_free:

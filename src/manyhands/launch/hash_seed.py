@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 
-from manyhands._internal.host import system
+from manyhands._internal.host import process_control
 
 HASH_SEED_VARIABLE = "PYTHONHASHSEED"
 DEFAULT_HASH_SEED = "0"
@@ -43,4 +43,4 @@ def restart_with_hash_seed() -> None:
     program, *arguments = sys.orig_argv[-len(sys.argv) :] or [""]
     is_command = os.path.basename(program).removesuffix(".exe") == "manyhands" and arguments == sys.argv[1:]
     if is_command and (variables := add_hash_seed(os.environ)) != dict(os.environ):
-        sys.exit(system.replace_process([sys.executable, *sys.orig_argv[1:]], variables))
+        sys.exit(process_control.replace_process([sys.executable, *sys.orig_argv[1:]], variables))

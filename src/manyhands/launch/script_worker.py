@@ -13,7 +13,7 @@ from multiprocessing import connection, reduction
 from typing import NoReturn
 
 from manyhands._internal.cuda_requests import note_cuda_error
-from manyhands._internal.host import system
+from manyhands._internal.host import process_control, system
 from manyhands._internal.registry import import_object
 from manyhands.launch.protocol import JobFailed, JobResult, StartJob
 from manyhands.launch.script.script_end import enclose_script
@@ -36,7 +36,7 @@ class ScriptSkipped(Exception):
 def attach(*, handle: int = -1, memory_fd: int = -1, folder: str = "") -> None:
     """Reach the launcher through an inherited ``handle``, or under mpiexec through ``folder``, and begin its job."""
     faulthandler.enable()
-    system.leave_terminal()
+    process_control.leave_terminal()
     try:
         if folder:
             setup, pipe = connect_mpi_rank(folder)

@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.host import placement, system
+from manyhands._internal.host import placement, process_control
 from manyhands._internal.host.process_memory import Allocator, tune_allocator
 from manyhands._internal.registry import import_object
 from manyhands.communication import get_transport
@@ -132,7 +132,9 @@ class LauncherConnection:
         time.sleep(1.0)
         if self._team_folder:
             shutil.rmtree(self._team_folder, ignore_errors=True)
-        system.signal_group(os.getpid(), "SIGHUP")  # a terminal that closes does not reach the children in this group
+        process_control.signal_group(
+            os.getpid(), "SIGHUP"
+        )  # a terminal that closes does not reach the children in this group
         os._exit(ORPHAN_EXIT_CODE)
 
 

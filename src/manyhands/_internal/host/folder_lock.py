@@ -13,7 +13,8 @@ import socket
 from multiprocessing import util
 from pathlib import Path
 
-from manyhands._internal.host.system import IS_WINDOWS, lock_file
+from manyhands._internal.host.file_system import lock_file
+from manyhands._internal.host.system import IS_WINDOWS
 from manyhands.errors import BadInput
 
 log = logging.getLogger(__name__)

@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple
 
 import torch
 
-from manyhands._internal.host import system
+from manyhands._internal.host import pages
 from manyhands._internal.signal_errors import unless_signaled
 
 Allocator = Literal["tuned", "plain"]
@@ -191,4 +191,4 @@ def get_peak_B() -> int:
     """Return the largest resident set since `reset_peak`, or since the process began if that is unknown."""
     if (high_water_B := _read_status_B("VmHWM")) is not None:
         return high_water_B
-    return system.read_peak_memory_B()
+    return pages.read_peak_memory_B()

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from manyhands._internal.host import system
+from manyhands._internal.host import pages
 
 _CGROUP_ROOT = Path("/sys/fs/cgroup")
 _PROC_CGROUP = Path("/proc/self/cgroup")
@@ -86,7 +86,7 @@ def get_usable_memory_B() -> int | None:
     """Return the machine's memory, or `read_memory_limit_B` if that is lower; None if both are unknown. Cached."""
     sizes_B = [read_memory_limit_B()]
     with contextlib.suppress(AttributeError, OSError, ValueError):
-        sizes_B.append(system.read_physical_memory_B())
+        sizes_B.append(pages.read_physical_memory_B())
     return min(filter(None, sizes_B), default=None)
 
 

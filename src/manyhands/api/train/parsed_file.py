@@ -16,7 +16,7 @@ from typing import Any, BinaryIO
 
 import safetensors.torch
 
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system, system
 from manyhands._internal.state_tree import decode, encode
 from manyhands.tasks.data import Arrays, Splits, load
 from manyhands.tasks.data.loading import PreloadedSpec, log_source
@@ -52,7 +52,7 @@ def parse_on_one_rank(task: Task, cleanup: contextlib.ExitStack, *, timeout_s: f
             if (status.st_uid, status.st_mode, status.st_nlink) != (os.getuid(), stat.S_IFREG | 0o600, 1):
                 return task
             cleanup.callback(path.unlink, missing_ok=True)
-            if not system.lock_file(file.fileno(), timeout_s=timeout_s):
+            if not file_system.lock_file(file.fileno(), timeout_s=timeout_s):
                 return task
             if (splits := _read_samples(file)) is not None:
                 log_source(splits)

@@ -12,7 +12,7 @@ from typing import Any
 import safetensors.torch
 from torch import Tensor, nn
 
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system
 from manyhands._internal.model_names import EXPORT_FILE, TARGET_SCALE_FIELD, ModelFiles, PretrainedSpec
 from manyhands.api.trained.model import TrainedModel
 from manyhands.api.trained.stored import EXPORT_FORMAT, StoredModel, read_stored_model
@@ -64,9 +64,9 @@ def export(
                 shutil.copymode(writing / EXPORT_FILE, file)
         if writing.parent == target:
             for file in list(writing.iterdir()):
-                system.retry_while_open(file.rename, target / file.name)
+                file_system.retry_while_open(file.rename, target / file.name)
         else:
-            system.retry_while_open(writing.rename, target)
+            file_system.retry_while_open(writing.rename, target)
     except Exception as e:
         if not isinstance(e, OSError | safetensors.SafetensorError) and "(os error " not in str(e):  # of tokenizers
             raise

@@ -9,7 +9,7 @@ import secrets
 import sys
 
 from manyhands import cli
-from manyhands._internal.host import placement, system
+from manyhands._internal.host import placement, process_control
 from manyhands._internal.host_paths import LINKS_VARIABLE, link_sent_paths
 from manyhands.cli import options
 from manyhands.cli.commands import run
@@ -86,7 +86,7 @@ def _become_script(args: argparse.Namespace) -> int:
         else list_python_words([args.program, *args.arguments], is_module=is_module)
     )
     os.set_inheritable(int(os.environ[NOTICE_VARIABLE].partition(":")[0]), True)
-    return system.replace_process(
+    return process_control.replace_process(
         [sys.executable, *json.loads(os.environ.get(PYTHON_OPTIONS_VARIABLE, "[]")), *words], record.export(os.environ)
     )
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
-from manyhands._internal.host import system
+from manyhands._internal.host import process_control, system
 from manyhands._internal.main_module import can_rerun_main, hide_main_module
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput, WorkerFailed
@@ -43,7 +43,7 @@ class _SentDescriptor:
         self._fd = fd
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return system.import_descriptor, (system.export_descriptor(self._fd),)
+        return process_control.import_descriptor, (process_control.export_descriptor(self._fd),)
 
 
 class ForkserverGroup(SubprocessGroup):

@@ -11,7 +11,7 @@ from multiprocessing import reduction
 from multiprocessing.connection import Listener
 from typing import Any
 
-from manyhands._internal.host import socket_paths, system
+from manyhands._internal.host import process_control, socket_paths
 from manyhands._internal.host.placement import BINDING_VARIABLES
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transports.mpi.launcher import MPI_MISMATCH_MESSAGE, build_environment, mpiexec
@@ -118,9 +118,9 @@ class MpiexecGroup(SubprocessGroup):
         for process in self._processes:
             if wait_for_exit(process, timeout_s) is None:
                 signal_processes(self._pids.values(), "SIGKILL")
-                system.signal_group(process.pid, "SIGTERM")
+                process_control.signal_group(process.pid, "SIGTERM")
                 if wait_for_exit(process, 2.0) is None:
-                    system.signal_group(process.pid, "SIGKILL")
+                    process_control.signal_group(process.pid, "SIGKILL")
                     process.wait()
 
 

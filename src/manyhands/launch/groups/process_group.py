@@ -10,7 +10,7 @@ from multiprocessing.connection import Connection, wait
 from typing import Any
 
 from manyhands import errors
-from manyhands._internal.host import system
+from manyhands._internal.host import process_control
 from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands.communication.transport import Rendezvous
 from manyhands.errors import BadInput
@@ -80,7 +80,7 @@ class SubprocessGroup(WorkerGroup):
     def _adopt(self, process: Any) -> None:
         """Make the process of the next rank end with this group."""
         self._processes.append(process)
-        self._ties.enter_context(system.tie_to_this_process(process.pid))
+        self._ties.enter_context(process_control.tie_to_this_process(process.pid))
 
     def _describe_exit(self, rank: int) -> str | None:
         """Return a description of how a worker's process exited, or None if it is still running."""
@@ -145,7 +145,7 @@ class SubprocessGroup(WorkerGroup):
         """Wait until every worker is ready after its start, or has finished its job; return the results by rank."""
         # One selector for the whole job: on Linux it lists connections in the order in which they became ready. When a
         # worker is killed, mpiexec kills the others at once, and only that order tells which was first.
-        with system.make_pipe_selector() as selector:
+        with process_control.make_pipe_selector() as selector:
             for rank, connection in enumerate(self._connections):
                 selector.register(connection, selectors.EVENT_READ, rank)
             return self._receive(selector, report=report, deadline_s=deadline_s, may_lose=may_lose)

@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, BinaryIO, cast
 
-from manyhands._internal.host.system import signal_group
+from manyhands._internal.host.process_control import signal_group
 from manyhands.errors import BadInput, shorten
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.hosts import ssh

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from manyhands._internal import files
-from manyhands._internal.host.system import open_locked
+from manyhands._internal.host.file_system import open_locked
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.channel import PROTOCOL
 from manyhands.launch.hosts.events import HostEvent, RankNotice

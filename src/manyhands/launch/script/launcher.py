@@ -13,7 +13,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 from manyhands._internal.files import check_regular
-from manyhands._internal.host import placement, system
+from manyhands._internal.host import placement, process_control, system
 from manyhands.errors import BadInput
 from manyhands.launch.script.record import StartRecord, format_cpus
 
@@ -119,7 +119,7 @@ def launch(command: Sequence[str], *, is_module: bool, is_quiet: bool, report: P
     """Replace this process by Python with an accelerated script. On Windows, wait for it and return its exit status."""
     record = dataclasses.replace(make_record(), prints="never" if is_quiet else "always", report=str(report or ""))
     words = [sys.executable, *list_python_words(command, is_module=is_module)]
-    return system.replace_process(words, record.export(os.environ))
+    return process_control.replace_process(words, record.export(os.environ))
 
 
 def list_python_words(command: Sequence[str], *, is_module: bool = False) -> list[str]:
@@ -151,7 +151,9 @@ def supervise(command: Sequence[str], *, is_quiet: bool, report: Path | None) ->
 
     record = make_record()
     try:
-        status = system.run_in_foreground([os.path.abspath(command[0]), *command[1:]], record.export(os.environ))
+        status = process_control.run_in_foreground(
+            [os.path.abspath(command[0]), *command[1:]], record.export(os.environ)
+        )
     except OSError as e:
         raise BadInput(f"The command {command[0]} cannot be started: {e.strerror}.") from None
     else:

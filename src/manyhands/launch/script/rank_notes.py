@@ -14,7 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from manyhands._internal.host.system import leave_terminal
+from manyhands._internal.host.process_control import leave_terminal
 from manyhands.errors import BadInput
 from manyhands.launch.script.script_end import has_ended_script
 from manyhands.launch.supervision.processes import set_killed_with_parent

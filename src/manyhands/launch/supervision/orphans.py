@@ -23,7 +23,7 @@ def guard_groups(*, grace_s: float = 0.0, folder: str = "") -> Iterator[Callable
 
     If this process dies in the block, the groups are killed after ``grace_s``, and its temporary ``folder`` is removed.
     """
-    if sys.platform == "win32":  # `system.tie_to_this_process` does this there
+    if sys.platform == "win32":  # `process_control.tie_to_this_process` does this there
         yield lambda _: None
         return
     words = [sys.executable, "-IS", __file__, str(grace_s), folder]

@@ -18,7 +18,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands._internal.host import system
+from manyhands._internal.host import process_control, system
 
 if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
@@ -51,7 +51,7 @@ def signal_workers(pids: Collection[int], name: str) -> None:
         if name == "SIGKILL":
             _let_trackers_finish([pid for pid, _, group in _iter_processes() if group in pids])
         for pid in pids:
-            system.signal_group(pid, name)
+            process_control.signal_group(pid, name)
 
 
 def _let_trackers_finish(pids: Collection[int]) -> None:

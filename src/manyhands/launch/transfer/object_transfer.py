@@ -27,7 +27,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
-from manyhands._internal.host import memory_file, quota, system
+from manyhands._internal.host import file_system, memory_file, process_control, quota
 from manyhands._internal.torch_compat.autograd import gradient_hooks
 from manyhands._internal.torch_compat.modules import BUFFER_TABLE, LOAD_PRE_HOOKS, PARAMETER_TABLE
 from manyhands._internal.torch_compat.tensors import share_storage
@@ -72,8 +72,14 @@ class PackedObjects:
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         self.pack()
-        files = [None if file.fd < 0 else system.export_descriptor(file.fd) for file in (self.own, self.common)]
-        return partial, (_unpack, *files, [(system.export_descriptor(fd), size_B) for fd, size_B in self.large])
+        files = [
+            None if file.fd < 0 else process_control.export_descriptor(file.fd) for file in (self.own, self.common)
+        ]
+        return partial, (
+            _unpack,
+            *files,
+            [(process_control.export_descriptor(fd), size_B) for fd, size_B in self.large],
+        )
 
 
 class _AppendOnlyFile:
@@ -183,7 +189,7 @@ class _ArrivingFiles:
     """The in-memory files of tensor data that a worker receives; each storage is rebuilt from them only once."""
 
     def __init__(self, own: Any, common: Any, large: Sequence[tuple[Any, int]]) -> None:
-        self._own = -1 if own is None else system.import_descriptor(own)
+        self._own = -1 if own is None else process_control.import_descriptor(own)
         self._common = None if common is None else _map_file(common)
         self._large = [torch.frombuffer(_map_file(fd), dtype=torch.uint8) for fd, _ in large]
         self._storages: dict[tuple[str, int], torch.UntypedStorage] = {}
@@ -201,7 +207,7 @@ class _ArrivingFiles:
             assert self._common is not None
             return torch.frombuffer(self._common, dtype=torch.uint8, count=size_B, offset=place).untyped_storage()
         content = torch.empty(size_B, dtype=torch.uint8)
-        system.read_at(self._own, content.numpy().data, place)
+        file_system.read_at(self._own, content.numpy().data, place)
         return content.untyped_storage()
 
     def close(self) -> None:
@@ -212,7 +218,7 @@ class _ArrivingFiles:
 
 def _map_file(exported: Any) -> mmap.mmap:
     """Memory-map a whole file copy-on-write, so that writes stay private to this process, and close the descriptor."""
-    fd = system.import_descriptor(exported)
+    fd = process_control.import_descriptor(exported)
     try:
         return mmap.mmap(fd, 0, access=mmap.ACCESS_COPY)
     finally:

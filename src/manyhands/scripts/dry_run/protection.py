@@ -6,7 +6,7 @@ import re
 import sys
 import tempfile
 
-from manyhands._internal.host import system
+from manyhands._internal.host import process_control
 from manyhands.errors import BadInput
 from manyhands.scripts.workspace import landlock, seccomp
 from manyhands.scripts.workspace.discarding import plan_workspace
@@ -57,7 +57,7 @@ def _list_files_in_shared_memory() -> list[str]:
 
 def detach_worker(output: str) -> None:
     """Send a worker's output to a file, and let its children be killed with it."""
-    system.lead_process_group()
+    process_control.lead_process_group()
     with open(output, "a") as file, open(os.devnull) as nothing:
         for source, target in ((nothing, 0), (file, 1), (file, 2)):
             os.dup2(source.fileno(), target)

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.distributed import distributed_c10d
 
-from manyhands._internal.host import system
+from manyhands._internal.host import process_control
 from manyhands._internal.host.identity import DEFAULT_WORKERS_VARIABLE
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands._internal.wrapping import wrap_for
@@ -45,7 +45,7 @@ def work(member: WorkerContext, options: dict[str, Any], workers: int, all_outpu
                 "and share the answer: `answer = worker.gather(input() if worker.is_main else '')[0]`."
             )
         if comm.rank and not all_output:
-            system.discard_standard_output()
+            process_control.discard_standard_output()
         set_up_process()
         if comm.size > 1 and not all_output:
             stack.enter_context(filter_stderr(comm.rank, lambda line: member.report(ErrorLine(line))))

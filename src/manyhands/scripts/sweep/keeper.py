@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
-from manyhands._internal.host import placement, system
+from manyhands._internal.host import pages, placement
 from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands._internal.host.identity import get_host_name
 from manyhands.launch.hash_seed import add_hash_seed
@@ -132,7 +132,7 @@ class TrialKeeper:
             reason=reason,
             exit_code=script.returncode,
             seconds=round(seconds, 3),
-            peak_memory_B=system.read_peak_memory_B(of_children=True),
+            peak_memory_B=pages.read_peak_memory_B(of_children=True),
             threads=sweep.threads,
             host=get_host_name(),
             checksum=sweep.hash_trial(sweep.grid[number]),

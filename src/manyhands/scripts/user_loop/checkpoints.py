@@ -23,7 +23,7 @@ from typing import Any
 
 from torch import nn
 
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system
 from manyhands._internal.torch_compat.optimizers import mark_stepped
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, OutOfStep
@@ -175,7 +175,7 @@ def keep_earlier(path: Path) -> None:
     place = next(place for place in places if not os.path.lexists(place))
     try:
         place.parent.mkdir(exist_ok=True)
-        system.retry_while_open(path.rename, place)
+        file_system.retry_while_open(path.rename, place)
     except OSError as e:
         raise BadInput(
             f"{path} is of an earlier run, and cannot be moved to {place} ({e.strerror or e}), so nothing was written "

@@ -14,7 +14,7 @@ from typing import Any
 
 from greenlet import getcurrent
 
-from manyhands._internal.host import system
+from manyhands._internal.host import process_control
 from manyhands.launch.groups.base import WorkerGroup
 from manyhands.launch.supervision.orphans import guard_groups
 from manyhands.launch.supervision.processes import signal_workers
@@ -68,7 +68,7 @@ def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool
 def install_worker_handlers() -> None:
     """Set up a worker's signals, so that Ctrl-C raises `KeyboardInterrupt` in its script."""
     signal.signal(signal.SIGINT, _interrupt)
-    system.lead_process_group()
+    process_control.lead_process_group()
 
 
 def find_collective_caller(frame: FrameType | None) -> FrameType | None:

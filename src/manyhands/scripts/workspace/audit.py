@@ -177,7 +177,7 @@ class FileAudit:
         if not isinstance(path, str | bytes | os.PathLike) or depth > _MAX_LINK_DEPTH:
             return ""
         if dir_fd is not None and dir_fd >= 0:
-            from manyhands._internal.host.system import read_descriptor_path
+            from manyhands._internal.host.file_system import read_descriptor_path
 
             path = os.path.join(read_descriptor_path(dir_fd), os.fsdecode(path))
         place = "/" if os.path.isabs(path) else os.getcwd()
@@ -202,7 +202,7 @@ class FileAudit:
             return
         import fcntl
 
-        from manyhands._internal.host.system import replace_link
+        from manyhands._internal.host.file_system import replace_link
         from manyhands.scripts.workspace.libc import copy_file
 
         with open(self._log_file, "ab") as lock:

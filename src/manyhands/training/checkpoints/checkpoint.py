@@ -39,7 +39,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system, system
 from manyhands._internal.state_tree import RESERVED_TENSOR_NAME, decode, encode
 from manyhands.errors import BadInput, DamagedFile, ManyhandsError
 from manyhands.tasks.models.weights import MappedTensors, list_stored_tensors
@@ -354,14 +354,14 @@ def _is_foreign(path: Path) -> bool:
 
 def _rename_into_place(writing: Path, target: Path) -> None:
     if not os.path.lexists(target):
-        system.retry_while_open(writing.rename, target)
+        file_system.retry_while_open(writing.rename, target)
         _fsync_folder(target.parent)
         return
     # A folder cannot be renamed onto a full one. Between the two renames the old one still counts as a checkpoint.
     replaced = target.with_name(target.name + ".replaced")
     _discard(replaced)
-    system.retry_while_open(target.rename, replaced)
-    system.retry_while_open(writing.rename, target)
+    file_system.retry_while_open(target.rename, replaced)
+    file_system.retry_while_open(writing.rename, target)
     _fsync_folder(target.parent)
     _discard(replaced)
 
@@ -384,7 +384,7 @@ def link_best(out: Path, step: int) -> None:
     if not best_folder.is_dir():  # the run began without keep_best
         return
     try:
-        system.link_folder(out / "best", best_folder)
+        file_system.link_folder(out / "best", best_folder)
     except OSError as e:
         logger.warning("the link %s to %s cannot be created: %s", out / "best", best_folder, e.strerror or e)
 
@@ -415,7 +415,7 @@ def _discard(path: Path) -> None:
         path.unlink()
         return
     removing = path.with_name(f".removing-{path.name}-{uuid.uuid4().hex[:8]}")
-    system.retry_while_open(path.rename, removing)
+    file_system.retry_while_open(path.rename, removing)
     shutil.rmtree(removing)
 
 

@@ -14,7 +14,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.errors import BadInput, DamagedFile
@@ -162,7 +162,7 @@ def _set_aside(folders: HostFolders, names: Sequence[str]) -> None:
         new_path = path.with_name(ABANDONED_PREFIX + name)
         with contextlib.suppress(OSError):
             shutil.rmtree(new_path, ignore_errors=True)
-            system.retry_while_open(path.rename, new_path)
+            file_system.retry_while_open(path.rename, new_path)
             host = folders.hosts[folders.comm.rank]
             log.warning("the run has gone on without %s on host %s, which is now %s", path, host, new_path.name)
 

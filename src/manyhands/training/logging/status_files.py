@@ -16,7 +16,7 @@ from types import UnionType
 from typing import Any, Literal, cast, get_args, get_origin, get_type_hints
 
 from manyhands._internal.files import parse_json, read
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system
 from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands._internal.number_checks import MAX_INTEGER
 from manyhands._internal.own_files import find_files, is_foreign
@@ -110,7 +110,7 @@ def write_record(folder: Path, record: AttemptRecord | WorkerRecord) -> bool:
     new_path = path.with_name(f".{path.name}")
     try:
         new_path.write_bytes(encode_record(record))
-        system.retry_while_open(new_path.replace, path)
+        file_system.retry_while_open(new_path.replace, path)
     except OSError:
         with contextlib.suppress(OSError):
             new_path.unlink()

@@ -23,7 +23,7 @@ import weakref
 import torch
 from torch import Tensor
 
-from manyhands._internal.host import futex, system
+from manyhands._internal.host import futex, pages
 
 PAGE_B = mmap.PAGESIZE
 #: Offset of the region that is reserved first, directly after the header.
@@ -54,7 +54,7 @@ class Segment:
     @classmethod
     def create(cls) -> Segment:
         """Create an empty segment; child processes inherit the descriptor only where it is passed on."""
-        fd = system.create_memory_file("manyhands")
+        fd = pages.create_memory_file("manyhands")
         os.ftruncate(fd, PAGE_B)
         segment = cls(fd)
         segment._words[_FREE] = FIRST_REGION_B

@@ -39,7 +39,7 @@ import torch
 import torch.distributed
 from torch import Tensor
 
-from manyhands._internal.host import system
+from manyhands._internal.host import file_system
 from manyhands._internal.torch_compat.distributed import source_rank
 from manyhands.communication.communicator import (
     GatherRows,
@@ -121,7 +121,7 @@ class TorchCommunicator(ExternalCommunicator):
         # last reference and the first count had reached the number given here. The two steps are not atomic: with
         # ``size``, a rank that finishes early but drops its reference last leaves the file behind. With 1, the
         # references alone decide; every rank holds one before any rank is connected.
-        store = dist.FileStore(system.encode_for_c(Path(path)), 1)
+        store = dist.FileStore(file_system.encode_for_c(Path(path)), 1)
         store.set_timeout(timedelta(seconds=timeout_s))
         return cls(store, rank, size, timeout_s=timeout_s, one_host=True, device=device)
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from manyhands._internal.host import system
+from manyhands._internal.host import pages, system
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engine.kernels.bindings.kernels import load_kernel, point_to
 from manyhands.engine.tape.ir.instructions import Instruction, ProgramBuffer
@@ -55,7 +55,7 @@ class Arena:
         if valid_B and old is not None and old.data_ptr() != self._storage.data_ptr():
             self._storage[:valid_B].copy_(old[:valid_B])
         for block in earlier if len(self._blocks) > len(earlier) else ():  # earlier programs keep their block
-            system.discard_pages(block)
+            pages.discard_pages(block)
         return self._storage
 
     def divide(self, sizes_B: Sequence[int]) -> list[torch.UntypedStorage]:
@@ -68,17 +68,17 @@ class Arena:
         block = self._reserved
         if size_B > len(block):
             try:
-                block = system.reserve_memory(-(-size_B * HEADROOM // HUGE_PAGE_B) * HUGE_PAGE_B)
+                block = pages.reserve_memory(-(-size_B * HEADROOM // HUGE_PAGE_B) * HUGE_PAGE_B)
             except unless_signaled(OSError):  # the kernel limits address space
-                block = system.reserve_memory(size_B)
+                block = pages.reserve_memory(size_B)
             if size_B > HUGE_PAGE_B // 2:
-                system.request_huge_pages(block)
-        pages = system.commit_pages(block, size_B + HUGE_PAGE_B)
+                pages.request_huge_pages(block)
+        usable = pages.commit_pages(block, size_B + HUGE_PAGE_B)
         if block is self._reserved:
             self._blocks.pop()
         self._reserved = block
-        self._blocks.append(pages)
-        self._storage = torch.frombuffer(pages, dtype=torch.uint8).untyped_storage()
+        self._blocks.append(usable)
+        self._storage = torch.frombuffer(usable, dtype=torch.uint8).untyped_storage()
 
     def close(self) -> None:
         """Note that its programs will not run again."""
@@ -96,7 +96,7 @@ class Arena:
     def release(self) -> None:
         """Return the arena's memory pages to the operating system until a program runs again."""
         for block in self._blocks:
-            system.discard_pages(block)
+            pages.discard_pages(block)
 
 
 class Placement:

@@ -18,7 +18,7 @@ import torch
 from manyhands._internal import recording_mode
 from manyhands._internal.cache import Cache, get_cache_root
 from manyhands._internal.host.exit_codes import describe_exit_code
-from manyhands._internal.host.system import lock_file
+from manyhands._internal.host.file_system import lock_file
 from manyhands._internal.shortcuts import read_disabled
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.contexts import find_checkpoint_entry

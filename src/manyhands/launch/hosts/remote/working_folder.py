@@ -15,7 +15,7 @@ from typing import Any, Literal
 
 from manyhands._internal import files
 from manyhands._internal.cache import hash_key
-from manyhands._internal.host.system import open_locked
+from manyhands._internal.host.file_system import open_locked
 from manyhands.launch.hosts.files import names
 from manyhands.launch.hosts.files.contents import ChecksumCache, ContentFolder
 from manyhands.launch.hosts.files.names import iter_alternatives

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import api
-from manyhands._internal.host import cpus, system
+from manyhands._internal.host import cpus, file_system
 from manyhands._internal.host.cpus import get_processor_name
 from manyhands.api.tasks.resumed_data import restore_file_version
 from manyhands.communication.transports import SINGLE_WORKER
@@ -204,7 +204,7 @@ class RunFolder:
     def begin_retry(self) -> Path:
         """Set the first attempt aside and return an empty folder for the second."""
         with self._writable():
-            system.retry_while_open(self.path.rename, self._first)
+            file_system.retry_while_open(self.path.rename, self._first)
             self.path.mkdir()
         return self.path
 
@@ -213,7 +213,7 @@ class RunFolder:
         with self._writable():
             if first:
                 shutil.rmtree(self.path)
-                system.retry_while_open(self._first.rename, self.path)
+                file_system.retry_while_open(self._first.rename, self.path)
             else:
                 shutil.rmtree(self._first)
 

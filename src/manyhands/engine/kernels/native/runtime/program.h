@@ -1,7 +1,7 @@
 // What the instructions of a recorded step share. Sizes are run-time values: nothing is compiled for a model.
 //
 // An instruction is a function `void name(Thread, arguments…)`, exported by INSTRUCTION(name). Its arguments are
-// integers, enums, floats and pointers, which `engine/tape/compile/executable.py` writes as one word each. It has as
+// integers, enums, floats and pointers, which `engine/tape/compile/encoding.py` writes as one word each. It has as
 // many tasks as its work pays for, which `runtime/team.h` describes. Every instruction sees all results of the one
 // before.
 #pragma once
