@@ -1,5 +1,6 @@
 """No command replaces or removes a user's file that has the name of one of its own."""
 
+import dataclasses
 import shutil
 from pathlib import Path
 
@@ -7,7 +8,13 @@ import pytest
 import torch
 
 import manyhands as mh
+from manyhands.engine.acceleration_report import AccelerationReport
 from manyhands.errors import BadInput
+from manyhands.launch.script.launcher import create_report_file
+from manyhands.launch.script.reports import format_reports
+from manyhands.planning.cluster import file as cluster_file
+from manyhands.planning.prediction.calibration import cache
+from manyhands.research.studies import store
 from manyhands.training.checkpoints import checkpoint
 from tests.launch.hosts.fake_ssh import write_files
 
@@ -36,6 +43,14 @@ def read_all():
         *(("run --out . job.py", name) for name in ("events.jsonl", "status/run.json")),
         ("scale", "scale.html"),
         ("calibrate --hosts localhost", "cluster.toml"),
+        ("scale --out mine.html", "mine.html"),
+        ("calibrate --quick --out mine.toml", "mine.toml"),
+        ("calibrate --hosts localhost --out mine.toml", "mine.toml"),
+        ("plan --data digits --draw mine.svg", "mine.svg"),
+        ("report study --export new.csv --export mine.csv", "mine.csv"),
+        ("report study --export mine.parquet", "mine.parquet"),
+        ("accelerate --report mine.json job.py", "mine.json"),
+        ("accelerate --compare --report mine.json job.py", "mine.json"),
     ],
 )
 def test_a_file_in_the_way_is_named_before_anything_is_written(run, command, name):
@@ -44,6 +59,38 @@ def test_a_file_in_the_way_is_named_before_anything_is_written(run, command, nam
     status, _, err = run(*command.split())
     assert (status, read_all()) == (2, before)
     assert f"could overwrite {Path(name)}, which it has not written" in err
+
+
+def test_a_report_replaces_an_earlier_one():
+    Path("r.json").write_text(format_reports(AccelerationReport(), "")[1])
+    assert create_report_file(Path("r.json"), ["job.py"]).read_text() == ""
+
+
+@pytest.mark.wide
+def test_a_drawing_replaces_an_earlier_one(run):
+    drawings = set()
+    for workers in ("1", "2"):
+        assert run("plan", "--data", "a.csv", "--workers", workers, "--draw", "it.svg")[0] == 0
+        drawings.add(Path("it.svg").read_text())
+    assert len(drawings) == 2
+
+
+@pytest.mark.parametrize("name", ["rows.csv", "rows.parquet"])
+def test_an_export_replaces_an_earlier_one(name):
+    if name.endswith("parquet"):
+        pytest.importorskip("pyarrow")
+    row = store.Row("a", "cell", 0, "ok", {}, {}, 1, 1, "shared", 2, "host", "cpu", "today", 1.0, 0.0)
+    earlier = store.export([row], name).read_bytes()
+    assert store.export([row, row], name).read_bytes() != earlier
+
+
+def test_a_calibration_replaces_a_measured_cluster_but_not_a_specified_one():
+    specified, path = cluster_file.load("ethernet_1g"), Path("mine.toml")
+    cluster_file.write(dataclasses.replace(specified, versions={"torch": "2.0"}), path)
+    cache.check_writable(path)
+    cluster_file.write(specified, path)
+    with pytest.raises(BadInput, match="no calibration"):
+        cache.check_writable(path)
 
 
 def test_a_run_replaces_its_own_files_but_not_one_that_the_user_has_put_in_their_place(run):

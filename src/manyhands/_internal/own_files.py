@@ -1,7 +1,9 @@
 """Tell the files that manyhands has written from a user's files of the same names, before replacing any."""
 
 import json
+import mmap
 import os
+import re
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -24,6 +26,25 @@ def is_foreign(path: Path, *keys: str, may_be_damaged: bool = False) -> bool:
     except OSError, ValueError, RecursionError:
         return not may_be_damaged
     return not (isinstance(table, dict) and table.keys() >= set(keys))
+
+
+def check_replaceable(path: Path, kind: str, signature: bytes) -> None:
+    """Raise `BadInput` unless a single output, such as a "report", would replace nothing or an earlier one of its kind.
+
+    Those are the files whose content matches the regular expression ``signature``, from its first byte on.
+    """
+    if not (os.path.isfile(path) and os.path.getsize(path)):
+        return
+    try:
+        with open(path, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+            is_ours = bool(re.match(signature, content, re.DOTALL))
+    except OSError as e:
+        raise BadInput(f"{path} exists, and cannot be read: {e.strerror or e}. Name another file.") from None
+    if not is_ours:
+        raise BadInput(
+            f"This command could overwrite {path}, which it has not written: that is no {kind} of manyhands. Move it "
+            "away, or name another file."
+        )
 
 
 def find_files(folder: Path, *patterns: str) -> list[Path]:

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from manyhands._internal.own_files import is_foreign, reject_foreign
 from manyhands.api.plans.host_plans import is_launched
 from manyhands.errors import BadInput
 
@@ -63,12 +62,6 @@ def _calibrate_hosts(out: str | os.PathLike[str] | None, transports: Sequence[st
     from manyhands.training.plan import Plan, resolve
 
     path = Path(HOSTS_FILE if out is None else out)
-
-    def check_path() -> None:
-        cache.check_writable(path)
-        if out is None and is_foreign(path, "hosts", "versions"):
-            reject_foreign([path], "calibration")
-
     began = time.monotonic()
     if len(transports or ()) > 1:
         raise BadInput(
@@ -78,7 +71,7 @@ def _calibrate_hosts(out: str | os.PathLike[str] | None, transports: Sequence[st
         Plan(transport=transports[0] if transports else "auto", device="cpu"), collect_machine_environment()
     ).plan
     with join_hosts("calibrate", plan) as comm:
-        decide_on_rank_zero(comm, check_path)
+        decide_on_rank_zero(comm, lambda: cache.check_writable(path))
         cluster = measure_cluster(comm, gather_hosts(comm), equalize_threads(plan, comm).threads)
         decide_on_rank_zero(comm, lambda: cache.store(cluster, path))
     return Calibration(cluster, path, time.monotonic() - began)

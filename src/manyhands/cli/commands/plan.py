@@ -28,8 +28,10 @@ def execute(args: argparse.Namespace) -> CommandResult:
     """Report what each worker would hold and send under the plan, and write an SVG drawing for ``--draw``."""
     with paused_gc():
         from manyhands import api
-    from manyhands.cli.documents.plan import build_document, write_drawing
+    from manyhands.cli.documents.plan import build_document, check_drawing_file, write_drawing
 
+    if "draw" in args:
+        check_drawing_file(args.draw)
     task, plan, _ = build_task_and_plan(args)
     outline = api.outline_plan(task, plan, **get_given_options(args, "data_dir"))
     if "draw" in args:

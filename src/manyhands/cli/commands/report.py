@@ -26,12 +26,14 @@ def execute(args: argparse.Namespace) -> CommandResult:
         )
     import sqlite3  # noqa: F401  # before torch, as in `study`
 
+    from manyhands.research.studies import store
     from manyhands.research.studies.report.writing import rebuild_report
     from manyhands.research.studies.result import build_document
 
+    exports = getattr(args, "exports", ())
+    for path in exports:
+        store.check_export_file(path)
     result = rebuild_report(args.folder)
-    for path in getattr(args, "exports", ()):
-        from manyhands.research.studies import store
-
+    for path in exports:
         store.export(result.rows, path)
     return CommandResult(build_document(result))

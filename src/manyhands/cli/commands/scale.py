@@ -6,7 +6,7 @@ from pathlib import Path
 
 from manyhands._internal import files
 from manyhands._internal.fast_import import paused_gc
-from manyhands._internal.own_files import reject_foreign
+from manyhands._internal.own_files import check_replaceable
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.request import build_task_and_plan
@@ -53,8 +53,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
         raise BadInput(
             f"--out {out}: the page is a regular file in a folder that exists and can be written, e.g. scale.html."
         )
-    if "out" not in args and os.access(out, os.R_OK) and b'"generator" content="manyhands"' not in out.read_bytes():
-        reject_foreign([out], "command")
+    check_replaceable(out, "page", rb'.{0,65536}?"generator" content="manyhands"')
     with paused_gc():
         from manyhands import api
         from manyhands.cli.documents.scale import build_document, render_scale_page

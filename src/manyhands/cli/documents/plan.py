@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from manyhands._internal.own_files import check_replaceable
 from manyhands._internal.reports.document import Document, Element, Section
 from manyhands._internal.reports.formatting import format_bytes
 from manyhands._internal.reports.table import Table
@@ -37,12 +38,17 @@ def _format_row(part: WorkerOutline) -> Sequence[str]:
     return str(part.rank), where or "-", f"{part.parameters:,}", *map(format_bytes, sizes_B)
 
 
-def write_drawing(outline: Outline, file: Path) -> None:
-    """Draw the plan's weight shards and pipeline schedule to an SVG file; reject other file suffixes."""
-    from manyhands.cli import plan_picture
-
+def check_drawing_file(file: Path) -> None:
+    """Raise `BadInput` if the file is no SVG file by its name, or holds anything but an earlier drawing."""
     if file.suffix != ".svg":
         raise BadInput(f"--draw {file}: a drawing is an SVG file. Give a name that ends in .svg.")
+    check_replaceable(file, "drawing", rb'<svg [^>]*"plan-title')
+
+
+def write_drawing(outline: Outline, file: Path) -> None:
+    """Draw the plan's weight shards and pipeline schedule to an SVG file."""
+    from manyhands.cli import plan_picture
+
     try:
         file.write_text(plan_picture.render_plan_svg(outline), encoding="utf-8")
     except OSError as e:

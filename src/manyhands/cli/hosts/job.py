@@ -26,7 +26,6 @@ from manyhands._internal import files, local_imports
 from manyhands._internal.host.link_timeout import LINK_TIMEOUT_VARIABLE, read_link_timeout_s
 from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_local_path
 from manyhands._internal.model_names import find_export_fingerprints, name_model_folder
-from manyhands._internal.own_files import is_foreign, reject_foreign
 from manyhands.communication.topology import parse_mesh
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
@@ -40,6 +39,7 @@ from manyhands.launch.hosts.job import (
     iter_path_candidates,
 )
 from manyhands.launch.script.launcher import check_program, list_python_options
+from manyhands.planning.cluster.file import check_calibration_file
 from manyhands.scripts.run.source import ScriptSource, check_script
 from manyhands.scripts.sweep.sweep import ScriptSweep
 from manyhands.tasks.data.user_files.spec import is_path, parse_file_spec
@@ -90,9 +90,9 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         variables |= _list_links(options)
     if args.command == "calibrate" and "out" not in options:
         options["out"] = Path("cluster.toml")
-        if is_foreign(options["out"], "hosts", "versions"):
-            reject_foreign([options["out"]], "calibration")
         own_words += ["--out", "cluster.toml"]
+    if args.command == "calibrate":
+        check_calibration_file(Path(options["out"]))
     task, plan = _read_tables(options)
     if "data" not in options and isinstance(data := task.get("data"), str) and (spec := _localize_data(data)):
         options["data"] = spec  # a path in a file cannot be replaced for each host

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from manyhands._internal.files import check_regular
 from manyhands._internal.host import placement, system
+from manyhands._internal.own_files import check_replaceable
 from manyhands.errors import BadInput
 from manyhands.launch.script.record import StartRecord, format_cpus
 from manyhands.launch.script.startup import sitecustomize
@@ -110,6 +111,7 @@ def create_report_file(path: Path, command: Sequence[str]) -> Path:
             raise BadInput(
                 f"--report {path} would overwrite a script or its input. Name another file, such as report.json."
             )
+        check_replaceable(path, "report", rb'\{\s+"(native_steps|comparison)": ')
         path.write_bytes(b"")
     except OSError as e:
         raise BadInput(f"--report {path} cannot be written: {e.strerror}.") from None

@@ -43,6 +43,7 @@ import tomli_w
 
 from manyhands._internal import files
 from manyhands._internal.number_checks import is_int_at_least
+from manyhands._internal.own_files import check_replaceable
 from manyhands._internal.quantity import UNITS, PlausibleRange, Quantity
 from manyhands._internal.registry import Registry
 from manyhands.communication import transports
@@ -124,6 +125,11 @@ def write(cluster: Cluster, path: str | os.PathLike[str]) -> None:
             file.write(dumps(cluster))
     except OSError as e:
         raise BadInput(f"cluster file {os.fspath(path)}: it cannot be written: {e.strerror}.") from None
+
+
+def check_calibration_file(path: Path) -> None:
+    """Raise `BadInput` if the file holds anything but a measured cluster, such as one that a user has specified."""
+    check_replaceable(path, "calibration", rb"name = (?=.*\n\[device\]).*\n\[versions\]")
 
 
 def dumps(cluster: Cluster) -> str:

@@ -22,7 +22,7 @@ from typing import Any, Literal, get_type_hints
 
 from manyhands._internal.files import atomic_path, open_atomic, parse_json
 from manyhands._internal.host.folder_lock import FolderLock
-from manyhands._internal.own_files import find_files, reject_foreign
+from manyhands._internal.own_files import check_replaceable, find_files, reject_foreign
 from manyhands._internal.records import JsonRecord, format_json
 from manyhands._internal.reports.csv import CellValue, format_csv
 from manyhands.errors import BadInput, ManyhandsError
@@ -408,13 +408,19 @@ def _format_json_line(row: Row) -> str:
 # A list stays in one column, as JSON.
 
 
-def export(rows: Sequence[Row], file: str | os.PathLike[str]) -> Path:
-    """Write the rows to ``file``, which ends in .csv or .parquet; an old file is replaced atomically."""
-    path = Path(file)
+def check_export_file(path: Path) -> None:
+    """Raise `BadInput` if the file's name has no known format, or if it holds anything but an earlier export."""
     if path.suffix not in SUFFIXES:
         raise BadInput(
             f"{path}: rows are exported as CSV or Parquet. Give a file name that ends in {' or '.join(SUFFIXES)}."
         )
+    # Parquet lists its columns at the end.
+    check_replaceable(path, "export", rb"study,cell,repeat,status,|PAR1(?=.*load_average).*started_at")
+
+
+def export(rows: Sequence[Row], file: str | os.PathLike[str]) -> Path:
+    """Write the rows to ``file``, which ends in .csv or .parquet; an earlier export is replaced atomically."""
+    check_export_file(path := Path(file))
     head, body = flatten_rows(rows)
     try:
         with atomic_path(path) as new_path:

@@ -22,7 +22,7 @@ from manyhands._internal.host.cpus import get_processor_name
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch import environment
 from manyhands.planning.cluster import Cluster, read, write
-from manyhands.planning.cluster.file import dumps, parse
+from manyhands.planning.cluster.file import check_calibration_file, dumps, parse
 from manyhands.training.summary import get_versions
 
 #: Entries of the host table that identify a machine.
@@ -110,6 +110,8 @@ def check_writable(path: Path) -> None:
     """Raise `BadInput` if the calibration file cannot be written, so that this is known before two minutes of
     measuring.
     """
+    if path != get_calibration_path():  # a damaged cache is replaced
+        check_calibration_file(path)
     trial_file = path.with_name(f".{path.name}.{os.getpid()}.try")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
