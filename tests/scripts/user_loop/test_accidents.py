@@ -267,6 +267,68 @@ def test_ctrl_c_within_an_update_saves_all_of_it(workers):
     assert {name: x.tolist() for name, x in saved.items()} == {"weight": [[7, 7]], "bias": [7]}
 
 
+STOPPED_AT = """
+torch.manual_seed(0)
+worker = mh.join()
+model, optimizer, loader = parts(shuffle=True)
+by_step, by_epoch = (torch.optim.lr_scheduler.ExponentialLR(optimizer, x) for x in (0.95, 0.5))
+model, optimizer, loader, *_ = worker.prepare(model, optimizer, loader, by_step, by_epoch)
+worker.load("out/interrupted", missing_ok=True)
+
+def reach(place):
+    if sys.argv[1:] == [place, str(worker.step)]:
+        if place == "late" and worker.is_main:
+            wait_for_other()
+        if place != "late" or worker.is_main:
+            signal.raise_signal(signal.SIGINT)
+        else:  # while it waits for worker 0 in backward()
+            threading.Timer(0.3, lambda: (signal.raise_signal(signal.SIGINT), Path("sent").touch())).start()
+
+def wait_for_other():
+    while not Path("sent").exists():
+        time.sleep(0.01)
+
+for epoch in range(worker.epoch, 3):
+    for x in loader:
+        reach("forward")
+        optimizer.zero_grad()
+        loss = model(x).square().mean()
+        reach("late")
+        loss.backward()
+        reach("backward")
+        optimizer.step()
+        reach("update")
+        by_step.step()
+    by_epoch.step()
+record(worker, model)
+"""
+
+
+def test_a_loop_that_is_continued_after_each_ctrl_c_learns_what_an_uninterrupted_one_does():
+    def train(*stop, out="out"):
+        with started([*RUN, "--workers", "2", "--out", out, write(STOPPED_AT), *stop]) as process:
+            return ended(process)[2]
+
+    train(out="whole")
+    expected = Path("weights-0").read_text()
+    for place, step, saved in [("backward", 2, 3), ("update", 6, 6), ("forward", 11, 11), ("late", 14, 14)]:
+        assert f"step {saved} is saved" in train(place, str(step))
+    train()
+    assert Path("weights-0").read_text() == expected * 2
+
+
+def test_ctrl_c_does_not_wait_for_a_backward_pass_that_never_comes():
+    body = """
+        from manyhands.scripts.user_loop import held_interrupt
+        held_interrupt.MAX_HOLD_S = 0.1
+        train(*mh.join().prepare(*parts()))
+        signal.raise_signal(signal.SIGINT)
+        time.sleep(1000)
+    """
+    with started([*RUN, "--workers", "1", "--out", "out", write(body)]) as process:
+        assert "step 6 is saved" in ended(process)[2]
+
+
 @pytest.mark.e2e
 def test_ctrl_c_within_an_exchange_is_raised_after_it():
     body = """

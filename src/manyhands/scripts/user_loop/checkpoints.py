@@ -30,6 +30,7 @@ from manyhands.errors import BadInput, OutOfStep
 from manyhands.launch import environment
 from manyhands.launch.hosts.events import notify_supervisor
 from manyhands.launch.hosts.files.names import iter_alternatives
+from manyhands.scripts.user_loop import signals
 from manyhands.scripts.user_loop.coordination.coordinator import Coordinator
 from manyhands.scripts.user_loop.coordination.messages import Event
 from manyhands.tasks.data.loaders import random_state
@@ -104,6 +105,7 @@ def save(
                 coordinator.warn_main("scheduler", message)
     model = combine_models(coordinator).state_dict()
     step, contents = learners[0].steps, None
+    is_cut_short = signals.interrupted.is_set() and step > 0 and not coordinator.loaders.has_trainer
     is_new = not resumed and os.path.abspath(folder) not in saves.by_folder
 
     def prepare() -> None:
@@ -112,7 +114,7 @@ def save(
         _check_folder(folder, step, resumed=resumed)
         loop = UserLoopEntries(
             optimizers=states[1:],
-            loaders=[passes.state_dict() for passes in coordinator.loaders],
+            loaders=[x.describe_last_update() if is_cut_short else x.state_dict() for x in coordinator.loaders],
             others=[other.state_dict() for other in saves.others],
             values=dict(values),
             draws_alike=coordinator.random.are_identical,

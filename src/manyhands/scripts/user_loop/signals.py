@@ -19,6 +19,7 @@ from manyhands.launch.groups.base import WorkerGroup
 from manyhands.launch.supervision.orphans import guard_groups
 from manyhands.launch.supervision.processes import signal_workers
 from manyhands.launch.supervision.signals import SCRIPT_GRACE_S, STOP_SIGNALS, StopRequest, relay_signals
+from manyhands.scripts.user_loop.held_interrupt import held_interrupt
 
 #: The signals that end a script under torchrun, and so here.
 ENDING_SIGNALS = *STOP_SIGNALS, "SIGQUIT"
@@ -85,13 +86,15 @@ def find_collective_caller(frame: FrameType | None) -> FrameType | None:
 
 def _interrupt(_: int, frame: FrameType | None) -> None:
     """Raise `KeyboardInterrupt`, deferred until any running collective call ends: the script may catch it and call
-    ``worker.save``.
+    ``worker.save``. A loop that is saved first finishes its update.
     """
 
     def interrupt(*_: Any) -> None:
         raise KeyboardInterrupt  # which also ends the tracing
 
     interrupted.set()
+    if held_interrupt.hold():
+        return
     if (caller := find_collective_caller(frame)) is None:
         raise KeyboardInterrupt
     caller.f_trace = interrupt

@@ -106,6 +106,8 @@ class LoopWorker:
         self._progress.begin_training(self.coordinator, self._results)
         others = self._prepared.others
         self._saves = checkpoints.SaveContext(self.coordinator, others, str(self.device), self._progress.out)
+        is_saved = self._saves.out is not None
+        self.coordinator.holds_interrupts = is_saved and self.coordinator.exchanges_at_once
         self._sent_before_B = self._count_sent_B()
         closing.enter_context(intercept_backward(self.coordinator.backward))
         if plan.engine in FOLLOWING_ENGINES and self._prepared.native is None:

@@ -97,6 +97,8 @@ class CallArbiter:
         self.idle_handlers: dict[Event, Callable[[int, list[Any]], object]] = {}
         self._channels = contextlib.ExitStack()
         self._announcements = AnnouncementChannel(comm, self._channels.enter_context(comm.open_small_gather()))
+        #: Whether a worker has stayed away from this one's last call.
+        self.has_missed_worker = False
         self._pending_event = Event.END
         self._missed_an_epoch = False
         self._warned: set[str] = set()
@@ -122,7 +124,7 @@ class CallArbiter:
             )
         assert type(message) is MESSAGE_TYPES[event]
         self._pending_event = event
-        self._missed_an_epoch = False
+        self._missed_an_epoch = self.has_missed_worker = False
         own = [event, index]
         own_row = [*own, *encode_message(message)]
         while True:
@@ -136,6 +138,7 @@ class CallArbiter:
             if first_event not in self.idle_handlers:
                 raise self._make_mismatch_error(first_event, rows)
             if first == own:
+                self.has_missed_worker = True
                 return calls
             self._missed_an_epoch |= first_event is Event.SHUFFLE
             self.idle_handlers[first_event](first_index, calls)

@@ -27,6 +27,7 @@ from manyhands.scripts.user_loop.coordination.messages import EpochEndMessage, E
 from manyhands.scripts.user_loop.coordination.random_streams import RandomStreams
 from manyhands.scripts.user_loop.coordination.replica_checks import ReplicaChecks
 from manyhands.scripts.user_loop.coordination.unequal_shares import start_loop_shares
+from manyhands.scripts.user_loop.held_interrupt import held_interrupt
 from manyhands.scripts.user_loop.loading.batch_tracker import (
     BatchTracker,
     Divider,
@@ -91,6 +92,8 @@ class Coordinator(CallArbiter, ABC):
         self.split = build_cut(plan).is_partitioned
         #: Whether the loop is inside `LoopWorker.accumulate`.
         self.accumulating = False
+        #: Whether Ctrl-C waits for the end of an update, in order to save the loop between two batches.
+        self.holds_interrupts = False
         #: Whether the loop is inside the step of a prepared optimizer.
         self.in_step = False
         #: The number of backward passes that the workers have made together.
@@ -186,8 +189,12 @@ class Coordinator(CallArbiter, ABC):
             is_joint = self.in_step or (self.statistics.awaits_backward and self.local.are_training())
             if is_parallel and not self.split and self.local.is_local(call, loss, may_be=not is_joint):
                 return run(1.0)
+        begins_update = not (self._passes or self._window or self.loaders.is_batch_used)
+        if held_interrupt.is_waiting and begins_update:
+            held_interrupt.release()
         self._count_pass(call)
         share = self.loaders.train_on_current()
+        held_interrupt.is_allowed = self.holds_interrupts and share is not None and not self.loaders.has_trainer
         if loss is not None and self.replicas.size > 1:
             if self.shares is not None:
                 self.shares.check_pass(share, loss)
@@ -197,6 +204,8 @@ class Coordinator(CallArbiter, ABC):
             if self._passes > 1 and not self.exchanges_at_once:
                 self.checks.check_without_step(self._passes)
         self._backward(call, loss, run_timed, share)
+        if held_interrupt.is_waiting and self.has_missed_worker:  # Ctrl-C has stopped that one before this pass
+            held_interrupt.release()
         if call.create_graph:
             for learner in self.learners:
                 learner.gradients.attach_graphs()
@@ -326,6 +335,7 @@ class Coordinator(CallArbiter, ABC):
 
     def _count_step(self, learner: OptimizerDriver) -> None:
         learner.steps += 1
+        self.loaders.note_update()
         self.trained = True
         self.comm.step = self.learners[0].steps
         if learner.steps == 1 and not self.loaders.samples and not self.plan.strategy.uses_whole_batch:
@@ -483,6 +493,7 @@ class Coordinator(CallArbiter, ABC):
 
     def leave(self, *, failed: bool) -> None:
         """Release the coordinator's channels, hooks, optimizers and loaders."""
+        held_interrupt.is_allowed = False
         self.loaders.statistics_check.finish()
         self._channels.close()
         self._hooks.close()

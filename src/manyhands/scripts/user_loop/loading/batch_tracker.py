@@ -60,7 +60,8 @@ class BatchTracker(list[LoaderPasses]):
         self.on_batch: Callable[[LoaderPass, float | None], None] | None = None
         #: Samples of all workers in the batches that were trained on so far.
         self.samples = 0
-        self._counted = False  # there was a backward pass since the last batch
+        #: Whether there was a backward pass since the last batch.
+        self.is_batch_used = False
         self._round = 0  # batches between two backward passes have the same round
         self._running: list[LoaderPass] = []  # in the order of their newest batches
         self._sources: list[LoaderPass] = []  # that backward passes may be about, in the same order
@@ -101,8 +102,8 @@ class BatchTracker(list[LoaderPasses]):
         if not sources or sources[-1] is not run:
             others = (other for other in sources if other.running and other is not run)
             sources = self._sources = [*(other for other in others if other.has_grad == has_grad), run]
-        self._round += self._counted
-        self._counted = False
+        self._round += self.is_batch_used
+        self.is_batch_used = False
         run.has_grad = has_grad
         run.round = self._round
         self.training = share if len(sources) == 1 else self._choose_share(run)
@@ -204,14 +205,19 @@ class BatchTracker(list[LoaderPasses]):
                 self._evaluations.clear()
         share = self.training
         if share is not None:
-            if not self._counted:
+            if not self.is_batch_used:
                 self.samples += share.total
-                self._counted = True
+                self.is_batch_used = True
                 if len(self._sources) > 1:
                     self._check_zipped(share)
             if not self._running and self.newest is not None and self.newest.exhausted:
                 self.training = None  # the loop has read ahead, or has batches of its own
         return share
+
+    def note_update(self) -> None:
+        """Record that the weights have learned from all batches so far."""
+        for run in self._sources:
+            run.updated_position = run.position
 
     def _check_rebuilt(self) -> None:
         if any(passes.is_rebuilt and passes.reader.divider.workers > 1 for passes in self):

@@ -53,6 +53,8 @@ class LoaderPass:
         self.position = 0
         self.shares: list[LoaderShare] = []
         self.share = LoaderShare(0, 0, 0, 0)
+        #: The position at the last update.
+        self.updated_position = 0
         #: Whether the loop has got the newest batch with gradients enabled, and for which backward pass.
         self.has_grad = False
         self.round: int | None = None
@@ -130,7 +132,7 @@ class LoaderPasses:
         start = time.perf_counter()
         if run.resumes and self._resumed_order is not None:
             run.order = self._resumed_order
-            run.position = run.skips = self._skips
+            run.position = run.updated_position = run.skips = self._skips
         else:
             run.order = self._request_order(run, is_random=is_random, has_base_seed=has_base_seed)
         if run.is_epoch:
@@ -280,6 +282,13 @@ class LoaderPasses:
             "trains_without_grad": self._trains_without_grad,
             "subset": self._subset if self.trained or self.epoch or self._skips else None,
         }
+
+    def describe_last_update(self) -> dict[str, Any]:
+        """Return the `state_dict` without the batches that no update has used, since gradients are not saved."""
+        run, state = self._epoch_pass, self.state_dict()
+        if run is None or self.ended or run.position == run.updated_position or not (self.trained or self.epoch):
+            return state
+        return state | {"position": run.updated_position, "ended": False, "begun": True}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the loader's position for its next iteration. Older checkpoints lack the keys after ``order``."""
