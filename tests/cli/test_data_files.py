@@ -10,6 +10,7 @@ import torch
 
 import manyhands as mh
 from manyhands.errors import BadInput
+from manyhands.tasks import models
 
 TABLE = "my houses (2024).csv"
 ROWS = [(20 + i * 7 % 50, ("town", "village")[i % 2]) for i in range(60)]
@@ -42,7 +43,7 @@ def test_a_regression_is_trained_described_and_applied(run):
     ):
         assert err.count(line) == 1
     Path("new.csv").write_text("place,area\nTown,33\nvillage,60\n")
-    model = mh.models.build("logistic", inputs=(3,), classes=1)
+    model = models.build("logistic", inputs=(3,), classes=1)
     model.load_state_dict(load_weights("run"))
     target = json.loads(Path("run/data.json").read_text())["target"]
     prices = model(mh.data.encode_rows("new.csv", run="run")) * target["std"] + target["mean"]
