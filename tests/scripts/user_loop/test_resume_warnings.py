@@ -5,7 +5,7 @@ from itertools import islice
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, RandomSampler, Subset, SubsetRandomSampler
+from torch.utils.data import DataLoader, RandomSampler, Subset, SubsetRandomSampler, TensorDataset
 
 import manyhands as mh
 from manyhands.scripts.user_loop.loading.epochs import LoaderPasses
@@ -40,6 +40,10 @@ def resume_for_an_epoch(folder, loader):
 SPLITS = {
     "subset": lambda indices: DataLoader(Subset(DATA, indices), 2),
     "nested": lambda indices: DataLoader(Subset(Subset(DATA, torch.tensor(indices)), range(4)), 2),
+    "rows": lambda indices: DataLoader(DATA[indices], 2),
+    "images": lambda indices: DataLoader(
+        TensorDataset(DATA.view(8, 1, 1, 2)[indices], torch.ones(4)), 2, collate_fn=lambda rows: rows[0][0]
+    ),
     "sampler": lambda indices: DataLoader(DATA, 2, sampler=SubsetRandomSampler(indices)),
 }
 

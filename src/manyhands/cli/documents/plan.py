@@ -42,7 +42,7 @@ def check_drawing_file(file: Path) -> None:
     """Raise `BadInput` if the file is no SVG file by its name, or holds anything but an earlier drawing."""
     if file.suffix != ".svg":
         raise BadInput(f"--draw {file}: a drawing is an SVG file. Give a name that ends in .svg.")
-    check_replaceable(file, "drawing", rb'<svg [^>]*"plan-title')
+    check_replaceable(file, "drawing", rb'<svg [^>]* role="img" aria-label="[^"]*" font-family="system-ui, -apple')
 
 
 def write_drawing(outline: Outline, file: Path) -> None:

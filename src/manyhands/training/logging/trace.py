@@ -7,11 +7,11 @@ In a pipeline, ``1F0`` means stage 1, forward, micro-batch 0.
 """
 
 import json
-import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from manyhands._internal import own_files
 from manyhands.errors import BadInput
 
 #: The maximum number of spans in a file; no viewer opens a larger one (100 bytes each).
@@ -28,7 +28,7 @@ SPAN_COLORS = {
     "checkpoint": "rail_load",
 }
 #: How each of our traces begins. Other files are never replaced.
-_START = '{"displayTimeUnit": "ms",\n"otherData": '
+_SIGNATURE = rb'\{"displayTimeUnit": "ms",\r?\n"otherData": '
 
 
 class TraceSpan(NamedTuple):
@@ -54,7 +54,7 @@ def write(
     check_replaceable(file)
     try:
         with open(file, "w", encoding="utf-8") as out:
-            out.write(_START + json.dumps(dict(said or {})))
+            out.write('{"displayTimeUnit": "ms",\n"otherData": ' + json.dumps(dict(said or {})))
             out.write(',\n"traceEvents": [\n')
             for i, event in enumerate(_iter_events(spans, workers, title)):
                 out.write((",\n" if i else "") + json.dumps(event))
@@ -78,15 +78,7 @@ def check_writable(file: Path) -> None:
 
 def check_replaceable(file: Path) -> None:
     """Raise `BadInput` if ``file`` has any other content than an earlier trace."""
-    if not os.path.isfile(file):
-        return
-    try:
-        with open(file, encoding="utf-8", errors="replace") as earlier:
-            start = earlier.read(len(_START))
-    except OSError as e:
-        raise BadInput(f"--trace {file} exists, and cannot be read: {e.strerror or e}. Name another file.") from None
-    if start not in ("", _START):
-        raise BadInput(f"--trace {file} exists, and is no trace of manyhands. Move it away, or name another file.")
+    own_files.check_replaceable(file, "trace", _SIGNATURE)
 
 
 def _iter_events(spans: Iterable[TraceSpan], workers: Iterable[int], title: str) -> Iterator[dict[str, Any]]:

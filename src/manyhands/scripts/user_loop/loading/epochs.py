@@ -11,15 +11,12 @@ A pass gets its order from worker 0 in one of three ways:
 
 import operator
 import time
-import zlib
 from collections.abc import Generator
 from typing import Any, Protocol
 
-import numpy as np
 import torch
-from torch.utils.data import Subset, SubsetRandomSampler
 
-from manyhands.scripts.user_loop.loading import batch_layout
+from manyhands.scripts.user_loop.loading import batch_layout, selection
 from manyhands.scripts.user_loop.loading.batch_order import BatchOrder, OrderRequest, SharedScope, vary_state
 from manyhands.scripts.user_loop.loading.batch_reader import Batches, BatchReader
 from manyhands.scripts.user_loop.loading.batch_shares import Divider, LoaderShare
@@ -112,7 +109,8 @@ class LoaderPasses:
         self._skips = 0  # batches that were done before a resume
         self._trains_without_grad = self.has_checked_roles = False
         self._layout = batch_layout.TimeFirstCheck(loaders.meetings)
-        self._subset = _hash_subset(loader) if loaders.meetings.comm.rank == 0 else None
+        self._subset = selection.hash_subset(loader) if loaders.meetings.comm.rank == 0 else None
+        self._sums = selection.sum_tensors(loader) if loaders.meetings.comm.rank == 0 else []
 
     def open(self, *, restarts: bool = True) -> Generator[Any]:
         """Start a new iteration over the loader, and return its batches; see `BatchReader.open`."""
@@ -281,6 +279,7 @@ class LoaderPasses:
             "generators": [generator.get_state() for generator in self.order.generators],
             "trains_without_grad": self._trains_without_grad,
             "subset": self._subset if self.trained or self.epoch or self._skips else None,
+            "sums": self._sums if self.trained or self.epoch or self._skips else [],
         }
 
     def describe_last_update(self) -> dict[str, Any]:
@@ -292,7 +291,8 @@ class LoaderPasses:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the loader's position for its next iteration. Older checkpoints lack the keys after ``order``."""
-        if self._subset is not None and state.get("subset") not in (None, self._subset):
+        has_other_indices = self._subset is not None and state.get("subset") not in (None, self._subset)
+        if has_other_indices or selection.have_other_sums(state.get("sums", []), self._sums):
             self._loaders.meetings.warn_once(
                 "subset",
                 "the checkpoint was trained on another subset of the data, so the script may now validate on samples "
@@ -309,18 +309,3 @@ class LoaderPasses:
         own_states = state.get("generators", state["order"]["own"] if resumes else ())
         for generator, own_state in zip(self.order.generators, own_states, strict=False):
             generator.set_state(own_state)
-
-
-def _hash_subset(loader: Any) -> int | None:
-    """Return a checksum of the indices by which a loader selects samples, in any order; None if it has none."""
-    sampler = getattr(loader, "sampler", None)
-    selections = [sampler.indices] if isinstance(sampler, SubsetRandomSampler) else []
-    data = getattr(loader, "dataset", None)
-    while isinstance(data, Subset):
-        selections.append(data.indices)
-        data = data.dataset
-    try:
-        arrays = [np.sort(np.asarray(indices).astype("<i8"), axis=None) for indices in selections]
-    except TypeError, ValueError:  # keys that are no integers
-        return None
-    return zlib.crc32(np.concatenate(arrays).tobytes()) if arrays else None
