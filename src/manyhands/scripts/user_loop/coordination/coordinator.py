@@ -185,6 +185,7 @@ class Coordinator(CallArbiter, ABC):
 
         loss = None  # with one worker and one batch for each update, its weight is 1 in any case
         if is_parallel or self.plan.micro_batches > 1:
+            self.loaders.identify_batch()
             loss = self.losses.read(self.losses.visit(), call, self.get_batch_sizes(), given)
             is_joint = self.in_step or (self.statistics.awaits_backward and self.local.are_training())
             if is_parallel and not self.split and self.local.is_local(call, loss, may_be=not is_joint):

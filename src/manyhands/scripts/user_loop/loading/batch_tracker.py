@@ -110,6 +110,18 @@ class BatchTracker(list[LoaderPasses]):
         if self.on_batch is not None:
             self.on_batch(run, asked_s)
 
+    def is_unused(self, run: LoaderPass) -> bool:
+        """Return whether the newest batch of the only pass to train on has had no backward pass."""
+        if self.is_batch_used or self.has_trainer or run.passes.closed:
+            return False
+        return run.has_grad and self._sources == [run]
+
+    def identify_batch(self) -> None:
+        """Before a backward pass of a loop that reads ahead, select the batch that its models were called with."""
+        if len(self._sources) == 1 and (batches := self._sources[0].passes.read_ahead) is not None:
+            share = batches.take()
+            self.training = self.training if share is None or self.has_trainer else share
+
     def select_training_share(self, share: LoaderShare | None) -> None:
         """Name the batch that the next backward passes are about; for trainers, which read ahead."""
         self.training = share

@@ -22,6 +22,7 @@ from manyhands.scripts.user_loop.loading.batch_reader import Batches, BatchReade
 from manyhands.scripts.user_loop.loading.batch_shares import Divider, LoaderShare
 from manyhands.scripts.user_loop.loading.batch_statistics import BatchStatisticsCheck
 from manyhands.scripts.user_loop.loading.loader_coordinator import LoaderCoordinator
+from manyhands.scripts.user_loop.loading.read_ahead import ReadAheadBatches
 from manyhands.scripts.user_loop.step_times import StepTimes
 from manyhands.training.sampling.sampler import iter_with_last_flag
 
@@ -83,6 +84,9 @@ class PassTracker(Protocol):
     def record_batch(self, run: LoaderPass, share: LoaderShare, asked_s: float | None = None) -> None:
         """Record that the loop gets a batch."""
 
+    def is_unused(self, run: LoaderPass) -> bool:
+        """Return whether the newest batch of the only pass to train on has had no backward pass."""
+
     def end_pass(self, run: LoaderPass) -> None:
         """Record the end of an iteration."""
 
@@ -102,6 +106,8 @@ class LoaderPasses:
         self.shares: list[LoaderShare] = []  # of the newest pass
         #: For a loader that is its own iterator, the pass that ``next`` continues.
         self.cursor: Generator[Any] | None = None
+        #: None until the loop asks for a batch before it has used the last.
+        self.read_ahead: ReadAheadBatches | None = None
         self._loaders = loaders
         self._epoch_pass: LoaderPass | None = None
         self._saved_at: tuple[LoaderPass, int] | None = None  # an unfinished epoch, and its position at the last save
@@ -161,8 +167,9 @@ class LoaderPasses:
         if self.looks_ahead:
             batches = ((batch, share._replace(last=last)) for (batch, share), last in iter_with_last_flag(batches))
         shares = self.shares = run.shares
-        checks_layout = not self.reader.collates and self.reader.divider.workers > 1
-        checks_statistics = self.reader.divider.workers > 1 and loaders.meetings.comm.rank == 0
+        is_shared = self.reader.divider.workers > 1
+        checks_layout = not self.reader.collates and is_shared
+        checks_statistics = is_shared and loaders.meetings.comm.rank == 0
         run.running = True
         start = clock()
         try:
@@ -172,6 +179,8 @@ class LoaderPasses:
                 run.position += 1
                 self.is_rebuilt = False
                 loaders.record_batch(run, share, start)
+                if self.read_ahead is not None:
+                    self.read_ahead.add(batch, share)
                 times.data_s += clock() - start
                 if checks_statistics and not loaders.meetings.comm.step:
                     loaders.statistics_check.watch(batch)
@@ -183,6 +192,9 @@ class LoaderPasses:
                         yield batch
                 else:
                     yield batch
+                if self.read_ahead is None and is_shared and loaders.is_unused(run):
+                    self.read_ahead = ReadAheadBatches(loaders.meetings.models)
+                    self.read_ahead.add(batch, share)
                 start = clock()
             run.exhausted = True
         finally:
@@ -249,6 +261,8 @@ class LoaderPasses:
         self.closed = True
         self.cursor = None
         self._layout.stop()
+        if self.read_ahead is not None:
+            self.read_ahead.close()
         self.reader.close()
 
     def first_batch(self) -> Any:
