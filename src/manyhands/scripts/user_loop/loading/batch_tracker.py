@@ -60,7 +60,8 @@ class BatchTracker(list[LoaderPasses]):
         self.on_batch: Callable[[LoaderPass, float | None], None] | None = None
         #: Samples of all workers in the batches that were trained on so far.
         self.samples = 0
-        self._counted = False  # there was a backward pass since the last batch
+        #: Whether there was a backward pass since the last batch.
+        self.is_batch_used = False
         self._round = 0  # batches between two backward passes have the same round
         self._running: list[LoaderPass] = []  # in the order of their newest batches
         self._sources: list[LoaderPass] = []  # that backward passes may be about, in the same order
@@ -101,13 +102,25 @@ class BatchTracker(list[LoaderPasses]):
         if not sources or sources[-1] is not run:
             others = (other for other in sources if other.running and other is not run)
             sources = self._sources = [*(other for other in others if other.has_grad == has_grad), run]
-        self._round += self._counted
-        self._counted = False
+        self._round += self.is_batch_used
+        self.is_batch_used = False
         run.has_grad = has_grad
         run.round = self._round
         self.training = share if len(sources) == 1 else self._choose_share(run)
         if self.on_batch is not None:
             self.on_batch(run, asked_s)
+
+    def is_unused(self, run: LoaderPass) -> bool:
+        """Return whether the newest batch of the only pass to train on has had no backward pass."""
+        if self.is_batch_used or self.has_trainer or run.passes.closed:
+            return False
+        return run.has_grad and self._sources == [run]
+
+    def identify_batch(self) -> None:
+        """Before a backward pass of a loop that reads ahead, select the batch that its models were called with."""
+        if len(self._sources) == 1 and (batches := self._sources[0].passes.read_ahead) is not None:
+            share = batches.take()
+            self.training = self.training if share is None or self.has_trainer else share
 
     def select_training_share(self, share: LoaderShare | None) -> None:
         """Name the batch that the next backward passes are about; for trainers, which read ahead."""
@@ -204,14 +217,19 @@ class BatchTracker(list[LoaderPasses]):
                 self._evaluations.clear()
         share = self.training
         if share is not None:
-            if not self._counted:
+            if not self.is_batch_used:
                 self.samples += share.total
-                self._counted = True
+                self.is_batch_used = True
                 if len(self._sources) > 1:
                     self._check_zipped(share)
             if not self._running and self.newest is not None and self.newest.exhausted:
                 self.training = None  # the loop has read ahead, or has batches of its own
         return share
+
+    def note_update(self) -> None:
+        """Record that the weights have learned from all batches so far."""
+        for run in self._sources:
+            run.updated_position = run.position
 
     def _check_rebuilt(self) -> None:
         if any(passes.is_rebuilt and passes.reader.divider.workers > 1 for passes in self):

@@ -11,20 +11,18 @@ A pass gets its order from worker 0 in one of three ways:
 
 import operator
 import time
-import zlib
 from collections.abc import Generator
 from typing import Any, Protocol
 
-import numpy as np
 import torch
-from torch.utils.data import Subset, SubsetRandomSampler
 
-from manyhands.scripts.user_loop.loading import batch_layout
+from manyhands.scripts.user_loop.loading import batch_layout, selection
 from manyhands.scripts.user_loop.loading.batch_order import BatchOrder, OrderRequest, SharedScope, vary_state
 from manyhands.scripts.user_loop.loading.batch_reader import Batches, BatchReader
 from manyhands.scripts.user_loop.loading.batch_shares import Divider, LoaderShare
 from manyhands.scripts.user_loop.loading.batch_statistics import BatchStatisticsCheck
 from manyhands.scripts.user_loop.loading.loader_coordinator import LoaderCoordinator
+from manyhands.scripts.user_loop.loading.read_ahead import ReadAheadBatches
 from manyhands.scripts.user_loop.step_times import StepTimes
 from manyhands.training.sampling.sampler import iter_with_last_flag
 
@@ -53,6 +51,8 @@ class LoaderPass:
         self.position = 0
         self.shares: list[LoaderShare] = []
         self.share = LoaderShare(0, 0, 0, 0)
+        #: The position at the last update.
+        self.updated_position = 0
         #: Whether the loop has got the newest batch with gradients enabled, and for which backward pass.
         self.has_grad = False
         self.round: int | None = None
@@ -84,6 +84,9 @@ class PassTracker(Protocol):
     def record_batch(self, run: LoaderPass, share: LoaderShare, asked_s: float | None = None) -> None:
         """Record that the loop gets a batch."""
 
+    def is_unused(self, run: LoaderPass) -> bool:
+        """Return whether the newest batch of the only pass to train on has had no backward pass."""
+
     def end_pass(self, run: LoaderPass) -> None:
         """Record the end of an iteration."""
 
@@ -103,6 +106,8 @@ class LoaderPasses:
         self.shares: list[LoaderShare] = []  # of the newest pass
         #: For a loader that is its own iterator, the pass that ``next`` continues.
         self.cursor: Generator[Any] | None = None
+        #: None until the loop asks for a batch before it has used the last.
+        self.read_ahead: ReadAheadBatches | None = None
         self._loaders = loaders
         self._epoch_pass: LoaderPass | None = None
         self._saved_at: tuple[LoaderPass, int] | None = None  # an unfinished epoch, and its position at the last save
@@ -110,7 +115,8 @@ class LoaderPasses:
         self._skips = 0  # batches that were done before a resume
         self._trains_without_grad = self.has_checked_roles = False
         self._layout = batch_layout.TimeFirstCheck(loaders.meetings)
-        self._subset = _hash_subset(loader) if loaders.meetings.comm.rank == 0 else None
+        self._subset = selection.hash_subset(loader) if loaders.meetings.comm.rank == 0 else None
+        self._sums = selection.sum_tensors(loader) if loaders.meetings.comm.rank == 0 else []
 
     def open(self, *, restarts: bool = True) -> Generator[Any]:
         """Start a new iteration over the loader, and return its batches; see `BatchReader.open`."""
@@ -130,7 +136,7 @@ class LoaderPasses:
         start = time.perf_counter()
         if run.resumes and self._resumed_order is not None:
             run.order = self._resumed_order
-            run.position = run.skips = self._skips
+            run.position = run.updated_position = run.skips = self._skips
         else:
             run.order = self._request_order(run, is_random=is_random, has_base_seed=has_base_seed)
         if run.is_epoch:
@@ -161,8 +167,9 @@ class LoaderPasses:
         if self.looks_ahead:
             batches = ((batch, share._replace(last=last)) for (batch, share), last in iter_with_last_flag(batches))
         shares = self.shares = run.shares
-        checks_layout = not self.reader.collates and self.reader.divider.workers > 1
-        checks_statistics = self.reader.divider.workers > 1 and loaders.meetings.comm.rank == 0
+        is_shared = self.reader.divider.workers > 1
+        checks_layout = not self.reader.collates and is_shared
+        checks_statistics = is_shared and loaders.meetings.comm.rank == 0
         run.running = True
         start = clock()
         try:
@@ -172,6 +179,8 @@ class LoaderPasses:
                 run.position += 1
                 self.is_rebuilt = False
                 loaders.record_batch(run, share, start)
+                if self.read_ahead is not None:
+                    self.read_ahead.add(batch, share)
                 times.data_s += clock() - start
                 if checks_statistics and not loaders.meetings.comm.step:
                     loaders.statistics_check.watch(batch)
@@ -183,6 +192,9 @@ class LoaderPasses:
                         yield batch
                 else:
                     yield batch
+                if self.read_ahead is None and is_shared and loaders.is_unused(run):
+                    self.read_ahead = ReadAheadBatches(loaders.meetings.models)
+                    self.read_ahead.add(batch, share)
                 start = clock()
             run.exhausted = True
         finally:
@@ -249,6 +261,8 @@ class LoaderPasses:
         self.closed = True
         self.cursor = None
         self._layout.stop()
+        if self.read_ahead is not None:
+            self.read_ahead.close()
         self.reader.close()
 
     def first_batch(self) -> Any:
@@ -279,11 +293,20 @@ class LoaderPasses:
             "generators": [generator.get_state() for generator in self.order.generators],
             "trains_without_grad": self._trains_without_grad,
             "subset": self._subset if self.trained or self.epoch or self._skips else None,
+            "sums": self._sums if self.trained or self.epoch or self._skips else [],
         }
+
+    def describe_last_update(self) -> dict[str, Any]:
+        """Return the `state_dict` without the batches that no update has used, since gradients are not saved."""
+        run, state = self._epoch_pass, self.state_dict()
+        if run is None or self.ended or run.position == run.updated_position or not (self.trained or self.epoch):
+            return state
+        return state | {"position": run.updated_position, "ended": False, "begun": True}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the loader's position for its next iteration. Older checkpoints lack the keys after ``order``."""
-        if self._subset is not None and state.get("subset") not in (None, self._subset):
+        has_other_indices = self._subset is not None and state.get("subset") not in (None, self._subset)
+        if has_other_indices or selection.have_other_sums(state.get("sums", []), self._sums):
             self._loaders.meetings.warn_once(
                 "subset",
                 "the checkpoint was trained on another subset of the data, so the script may now validate on samples "
@@ -300,18 +323,3 @@ class LoaderPasses:
         own_states = state.get("generators", state["order"]["own"] if resumes else ())
         for generator, own_state in zip(self.order.generators, own_states, strict=False):
             generator.set_state(own_state)
-
-
-def _hash_subset(loader: Any) -> int | None:
-    """Return a checksum of the indices by which a loader selects samples, in any order; None if it has none."""
-    sampler = getattr(loader, "sampler", None)
-    selections = [sampler.indices] if isinstance(sampler, SubsetRandomSampler) else []
-    data = getattr(loader, "dataset", None)
-    while isinstance(data, Subset):
-        selections.append(data.indices)
-        data = data.dataset
-    try:
-        arrays = [np.sort(np.asarray(indices).astype("<i8"), axis=None) for indices in selections]
-    except TypeError, ValueError:  # keys that are no integers
-        return None
-    return zlib.crc32(np.concatenate(arrays).tobytes()) if arrays else None
