@@ -35,7 +35,7 @@ def hash_subset(loader: Any) -> int | None:
 
 def sum_tensors(loader: Any) -> list[list[float]]:
     """Return a sum over all rows, and its tolerance, for each tensor of a data set that is only tensors in memory."""
-    data = getattr(loader, "dataset", None)
+    data: Any = getattr(loader, "dataset", None)
     return [_sum_rows(x) for x in (data.tensors if type(data) is TensorDataset else [data]) if _is_readable(x)]
 
 
@@ -54,6 +54,7 @@ def _sum_rows(x: Tensor) -> list[float]:
     """Read the same places in each row, so that the order of the rows does not matter."""
     width = x[0].numel()
     places = torch.arange(0, width, math.ceil(x.numel() / _READ_ELEMENTS), device=x.device)
-    values = x.detach()[:, *torch.unravel_index(places, x.shape[1:])] if x.dim() > 1 else x.detach()
+    indices: Any = (slice(None), *torch.unravel_index(places, x.shape[1:])) if x.dim() > 1 else ...
+    values = x.detach()[indices]
     numbers = np.nan_to_num(values.cpu().double().numpy(), posinf=0.0, neginf=0.0).clip(-1e100, 1e100)
     return [float(numbers.sum()), _TOLERANCE * float(np.abs(numbers).sum())]
