@@ -61,8 +61,11 @@ def test_a_file_in_the_way_is_named_before_anything_is_written(run, command, nam
     assert f"could overwrite {Path(name)}, which it has not written" in err
 
 
-def test_a_report_replaces_an_earlier_one():
-    Path("r.json").write_text(format_reports(AccelerationReport(), "")[1])
+@pytest.mark.parametrize(
+    "earlier", [format_reports(AccelerationReport(), "")[1], '{"obstacle": "no torch"}'], ids=["whole", "short"]
+)
+def test_a_report_replaces_an_earlier_one(earlier):
+    Path("r.json").write_text(earlier)
     assert create_report_file(Path("r.json"), ["job.py"]).read_text() == ""
 
 

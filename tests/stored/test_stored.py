@@ -11,6 +11,7 @@ import csv
 import functools
 import json
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 
@@ -27,6 +28,7 @@ from manyhands.scripts.sweep import folder as sweep_folder
 from manyhands.tasks.data.user_files.options import VERSION
 from manyhands.tasks.optim.muon import Muon
 from manyhands.training.checkpoints import migrations
+from tests.waiting import HANG_GUARD_S
 
 DATA = Path(__file__).parent / "data"
 #: Other processors and engines round differently. A lost state, or other rows, change a loss by more than a percent.
@@ -155,13 +157,15 @@ def test_exports_give_the_same_answers(restore, run, subtests):
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="sweeps need WSL")
-def test_sweeps_run_only_the_missing_trial(restore, run, subtests):
+def test_sweeps_run_only_the_missing_trial(restore, subtests):
     for name in SWEEPS:
         with subtests.test(name):
             folder = restore(name)
             stored = read_files(folder / "trials")
             Path("square.py").write_text(SQUARE)
-            run("sweep", "--out", name, "--over", "seed=2,3,4", "--metric", "loss", "square.py", "{seed}")
+            # In a process of its own, since the command forks.
+            words = "sweep", "--out", name, "--over", "seed=2,3,4", "--metric", "loss", "square.py", "{seed}"
+            subprocess.run([sys.executable, "-m", "manyhands", *words], check=True, timeout=HANG_GUARD_S)
             losses = {row["seed"]: float(row["loss"]) for row in read_rows(folder / "results.csv")}
             assert losses == {"2": 4, "3": 9, "4": 16}
             assert stored.items() <= read_files(folder / "trials").items()

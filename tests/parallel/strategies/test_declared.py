@@ -9,15 +9,21 @@ from manyhands.parallel.interfaces import Exchange, Partners, Strategy, Traffic
 
 #: The traits that are true for a strategy that declares only its exchange.
 DERIVED = {
-    Exchange(): {"lockstep", "deterministic", "scheduled"},
-    Exchange(every=4): {"deterministic", "scheduled"},
-    Exchange(every=None): {"deterministic", "scheduled"},
-    Exchange(Partners.NEIGHBOURS): {"deterministic", "alike", "scheduled"},
-    Exchange(Partners.SERVERS): {"survives", "bears_stages", "by_itself", "servers_update", "scheduled"},
-    Exchange(Partners.ROUND): {"servers_update", "scheduled"},
-    Exchange(Partners.MEMORY): {"survives", "scheduled"},
-    Exchange(Partners.STAGES): {"lockstep", "deterministic", "updates_within", "scheduled"},
-    Exchange(Partners.NODES): {"lockstep", "updates_within"},
+    Exchange(): {"lockstep", "deterministic", "follows_schedule"},
+    Exchange(every=4): {"deterministic", "follows_schedule"},
+    Exchange(every=None): {"deterministic", "follows_schedule"},
+    Exchange(Partners.NEIGHBOURS): {"deterministic", "symmetric_traffic", "follows_schedule"},
+    Exchange(Partners.SERVERS): {
+        "survives_worker_loss",
+        "supports_pipeline",
+        "profilable_alone",
+        "servers_apply_optimizer",
+        "follows_schedule",
+    },
+    Exchange(Partners.ROUND): {"servers_apply_optimizer", "follows_schedule"},
+    Exchange(Partners.MEMORY): {"survives_worker_loss", "follows_schedule"},
+    Exchange(Partners.STAGES): {"lockstep", "deterministic", "updates_during_passes", "follows_schedule"},
+    Exchange(Partners.NODES): {"lockstep", "updates_during_passes"},
 }
 
 

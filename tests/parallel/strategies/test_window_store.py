@@ -92,7 +92,7 @@ def taken_up(comm: Communicator, text: str, spec: dict, steps: int) -> dict:
     other = started(comm, text, spec)
     for piece, values in zip(other.replica.pieces, parameters, strict=True):
         piece.flat.copy_(values)
-    other.rebase()
+    other.reset_derived_state()
     other.load_state_dict(saved)
     in_order(comm, other, batches[steps // 2 :])
     other.store.staleness += worker.store.staleness

@@ -194,7 +194,7 @@ def first_sample(inputs):
 
 
 def by_row(state, payload):
-    return [state.put(t=t) for t in range(len(payload[0]))]
+    return [state.with_counters(t=t) for t in range(len(payload[0]))]
 
 
 def test_instance_reaching_the_loss_twice_is_rejected():

@@ -286,7 +286,7 @@ def reach(place):
 
 def wait_for_other():
     while not Path("sent").exists():
-        time.sleep(0.01)
+        threading.Event().wait(0.01)
 
 for epoch in range(worker.epoch, 3):
     for x in loader:
@@ -323,7 +323,7 @@ def test_ctrl_c_does_not_wait_for_a_backward_pass_that_never_comes():
         held_interrupt.MAX_HOLD_S = 0.1
         train(*mh.join().prepare(*parts()))
         signal.raise_signal(signal.SIGINT)
-        time.sleep(1000)
+        threading.Event().wait()
     """
     with started([*RUN, "--workers", "1", "--out", "out", write(body)]) as process:
         assert "step 6 is saved" in ended(process)[2]

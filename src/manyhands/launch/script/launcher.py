@@ -110,7 +110,7 @@ def create_report_file(path: Path, command: Sequence[str]) -> Path:
             raise BadInput(
                 f"--report {path} would overwrite a script or its input. Name another file, such as report.json."
             )
-        check_replaceable(path, "report", rb'\{\s+"(native_steps|comparison)": ')
+        check_replaceable(path, "report", rb'\{\s*"(native_steps|comparison|obstacle)": ')
         path.write_bytes(b"")
     except OSError as e:
         raise BadInput(f"--report {path} cannot be written: {e.strerror}.") from None

@@ -414,8 +414,10 @@ def check_export_file(path: Path) -> None:
         raise BadInput(
             f"{path}: rows are exported as CSV or Parquet. Give a file name that ends in {' or '.join(SUFFIXES)}."
         )
-    # Parquet lists its columns at the end.
-    check_replaceable(path, "export", rb"study,cell,repeat,status,|PAR1(?=.*load_average).*started_at")
+    # Parquet lists its columns at the end. An export without rows has none.
+    check_replaceable(
+        path, "export", rb"study,cell,repeat,status,|\s*\Z|PAR1(.*manyhands_rows|(?=.*load_average).*started_at)"
+    )
 
 
 def export(rows: Sequence[Row], file: str | os.PathLike[str]) -> Path:
@@ -458,7 +460,7 @@ def _write_parquet(head: Sequence[str], body: Sequence[Sequence[CellValue]], pat
     except ImportError:
         raise BadInput("Parquet needs pyarrow: pip install pyarrow. CSV needs nothing more.") from None
     columns = {name: _unify_types([row[i] for row in body]) for i, name in enumerate(head)}
-    pyarrow.parquet.write_table(pyarrow.table(columns), path)
+    pyarrow.parquet.write_table(pyarrow.table(columns, metadata={"content": "manyhands_rows"}), path)
 
 
 def _unify_types(values: Sequence[CellValue]) -> list[CellValue]:
