@@ -116,8 +116,8 @@ def test_a_command_has_the_options_that_it_is_shown_with(command):
     elif program in LAUNCHERS and words[-1].endswith(".py"):
         assert any(b.file == words[-1] for b in BLOCKS)
     elif program == "make":
-        targets = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-        assert next(word for word in words[1:] if "=" not in word) in targets
+        targets = re.findall(r"^([a-z0-9%-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+        assert re.sub(r"-[1-8]$", "-%", next(word for word in words[1:] if "=" not in word)) in targets
     elif program == "pip":
         extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
         assert {e for word in words for e in ",".join(re.findall(r"\[(.+)\]", word)).split(",") if e} <= {*extras}
