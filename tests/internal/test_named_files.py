@@ -19,9 +19,9 @@ def test_every_named_file_exists():
     assert [path for path in paths if not (PACKAGE / path).exists()] == []
 
 
-@pytest.mark.parametrize(("file", "is_shown"), [("checkpoints.py", True), ("check/recorder.py", False)])
+@pytest.mark.parametrize(("file", "is_shown"), [("user_loop/checkpoints.py", True), ("check/recorder.py", False)])
 def test_a_dry_run_hides_only_its_own_frames(tmp_path, file, is_shown):
-    frame = f'  File "{PACKAGE / "scripts/user_loop" / file}", line 1, in save\n    write()\n'
+    frame = f'  File "{PACKAGE / "scripts" / file}", line 1, in save\n    write()\n'
     dry_run = ScriptDryRun(["train"], facts=None, scratch=tmp_path, folder=tmp_path, unprotected=False)
     error = dry_run.explain(WorkerFailed(0, None, "OSError", f"{frame}OSError\n"))
     assert (frame in error.traceback) == is_shown

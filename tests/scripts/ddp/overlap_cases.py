@@ -160,7 +160,7 @@ if __name__ == "__main__":
     dist.init_process_group("gloo")
     torch.set_num_threads(1)
     count_calls("factors", "communication.gradients.factors", "FactorExchange", "_average")
-    count_calls("rows", "communication.gradients", "rows", "_average_rows")
+    count_calls("rows", "communication.gradients", "exchange", "_average_rows")
     count_calls("stages", "engine.tape.compile.executable", "Executable", "run_stage")
     for case in sys.argv[2:]:
         torch.manual_seed(0)
