@@ -27,7 +27,10 @@ __all__ = ["check_strategy", "run_ranks"]
 DEADLINE_S = 60.0
 #: Shared memory, or gloo on systems without that.
 DEFAULT_TRANSPORT = choose_default_transport()
+#: The cached groups have at most so many processes, each of which may hold half a gigabyte.
+MAX_CACHED_PROCESSES = 24
 
+#: In the order of their last use.
 _cached_groups: dict[tuple[str, int], WorkerGroup] = {}
 
 
@@ -117,9 +120,16 @@ def check_strategy_on_rank(comm: Communicator, strategy: str, optimizer: str) ->
 
 def get_cached_group(on: str, n: int) -> WorkerGroup:
     """Return the cached group of ``n`` ranks on a transport, starting it at first use."""
-    if (on, n) not in _cached_groups:
-        _cached_groups[on, n] = _start_group(on, n)
-    return _cached_groups[on, n]
+    if (workers := _cached_groups.pop((on, n), None)) is None:
+        while _cached_groups and _count_processes([*_cached_groups, (on, n)]) > MAX_CACHED_PROCESSES:
+            _cached_groups.pop(next(iter(_cached_groups))).close()
+        workers = _start_group(on, n)
+    _cached_groups[on, n] = workers
+    return workers
+
+
+def _count_processes(groups: Sequence[tuple[str, int]]) -> int:
+    return sum(n for on, n in groups if get_transport(on).has_process_per_worker())
 
 
 def _start_group(on: str, n: int, live: Any = None) -> WorkerGroup:

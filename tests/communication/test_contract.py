@@ -13,7 +13,8 @@ from tests.communication.post import Post
 from tests.waiting import HANG_GUARD_S
 
 TRANSPORTS = ("single", "threads", "simulated", "shared", "gloo", "mpi", Post.name)
-SIZES = {"single": (1,)}
+#: Every size up to eight for our algorithms. On processes: odd and even, powers of two, and more than there are cores.
+SIZES = {"single": (1,), "shared": (1, 2, 3, 4, 5, 8), "gloo": (1, 2, 3, 4), "mpi": (1, 2, 3, 4)}
 #: Engines that are not ours take seconds where there are more ranks than cores: those sizes wait for `make test-all`.
 #: One process alone on shared memory is in the contract of strategies.
 QUICK = {"gloo": (1, 3), "mpi": (2,), "shared": (2, 5), Post.name: (1, 3)}
@@ -26,8 +27,9 @@ def case(on, size):
     return pytest.param(on, size, id=f"{on}-{size}", marks=marks)
 
 
-@pytest.mark.parametrize(("on", "size"), [case(on, n) for on in TRANSPORTS for n in SIZES.get(on, range(1, 9))])
+# The lower parameter changes more slowly, so each group of ranks serves all checks before the next one starts.
 @pytest.mark.parametrize("check", transport_checks.CHECKS, ids=lambda c: c.__name__.removeprefix("check_"))
+@pytest.mark.parametrize(("on", "size"), [case(on, n) for on in TRANSPORTS for n in SIZES.get(on, range(1, 9))])
 def test_transport(check, on, size):
     results = run_ranks(check, size, on=on, timeout_s=HANG_GUARD_S)
     assert len(results) == size
