@@ -147,7 +147,7 @@ def test_after_a_join_ctrl_c_saves_and_the_command_line_resumes_all_workers(tmp_
 
     def join_and_interrupt():
         try:
-            cli.main(["join", str(run.out)])
+            cli.main(["add-worker", str(run.out)])
             wait_until(lambda: len(list(tmp_path.glob("samples-*"))) == 5)
         finally:
             os.kill(os.getpid(), signal.SIGTERM)

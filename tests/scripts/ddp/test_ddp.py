@@ -117,7 +117,7 @@ def test_a_rank_that_leaves_ends_those_that_wait_in_shared_memory(accident, mess
         ("", {"compress": "dgc"}, "applies momentum itself"),
         ("", {"strategy": "gossip"}, "takes synchronous, local or diloco"),
         ("parallel.join().__enter__()", {"strategy": "local"}, "different numbers of steps"),
-        ("", {"engine": "compiled"}, "takes auto, native or eager"),
+        ("", {"engine": "compiled"}, "takes auto, native, graph or eager"),
     ],
 )
 def test_options_that_cannot_apply_are_rejected(body, options, message):

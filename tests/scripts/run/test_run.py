@@ -118,7 +118,7 @@ def test_exit_flushes_open_files_and_removes_temporary_ones(ending):
     Path("sibling.py").write_text("log = open('log', 'w')")
     body = f"""
         import gzip, tempfile
-        if mh.join().main:
+        if mh.join().is_main:
             import sibling
             folder, packed = tempfile.TemporaryDirectory(dir="."), gzip.open("log.gz", "wt")
             file = tempfile.NamedTemporaryFile(dir=".")
@@ -152,7 +152,7 @@ def test_a_raised_exit_status_is_that_of_the_script():
 
 @slow
 def test_a_traceback_has_only_the_frames_of_the_script():
-    name = write("def main():\n    1 / mh.join().main\nmain()")
+    name = write("def main():\n    1 / mh.join().is_main\nmain()")
     with pytest.raises(WorkerFailed) as caught:
         run(name)
     assert re.findall('File "(.*)"', caught.value.traceback) == [str(Path(name).absolute())] * 2
