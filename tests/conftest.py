@@ -167,10 +167,11 @@ def pytest_collection():
 
 @pytest.hookimpl(wrapper=True)  # around the selection by -m
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
-    """Mark cases wide or slow, skip GPU tests if there is no GPU and, under xdist, put the long files first."""
+    """Mark cases wide, slow or extra, skip GPU tests without a GPU and, under xdist, put the long files first."""
     from manyhands.cli.diagnostics.listing import REGISTRIES_BY_KIND
 
     matrices.mark_redundant_cases(items)
+    matrices.mark_extra_cases(items)
     matrices.mark_wide_cases(items, {name for registry in REGISTRIES_BY_KIND.values() for name in registry})
     yield
     if hasattr(config, "workerinput"):  # one of xdist's processes

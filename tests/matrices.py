@@ -1,4 +1,4 @@
-"""Divides parameter matrices into the cases of `make test`, those that `make test-wide` adds, and the slow ones."""
+"""Divides parameter matrices into the cases of `make test`, those of `make test-wide`, slow and extra ones."""
 
 import collections
 import itertools
@@ -7,7 +7,9 @@ import pytest
 
 Case = type(pytest.param())
 
-COVERING_MARKER = "covering(at_most=None): keep enough cases to use each parameter's values, and mark the rest extra"
+COVERING_MARKER = "covering(at_most=None): keep just enough cases quick to use each value of each parameter"
+#: A test with more slow cases than this is a matrix, whose cases repeat each other's values.
+MAX_WHOLE_CASES = 12
 
 
 def mark_redundant_cases(items):
@@ -22,6 +24,21 @@ def mark_redundant_cases(items):
         for i, case in enumerate(cases):
             if i not in quick:
                 case.add_marker(pytest.mark.slow)
+
+
+def mark_extra_cases(items):
+    """Mark the slow cases of a matrix ``extra``, apart from a few that use the values which its quick cases lack."""
+    tests = collections.defaultdict(list)
+    for item in items:
+        if hasattr(item, "callspec") and not any(map(item.get_closest_marker, ("e2e", "extra", "gpu"))):
+            tests[item.parent, item.originalname].append(item)
+    for cases in tests.values():
+        slow = [case for case in cases if case.get_closest_marker("slow")]
+        if len(slow) > MAX_WHOLE_CASES and len(slow[0].callspec.params) > 1:
+            quick = set(cases).difference(slow)
+            uses = collections.Counter(value for case in quick for value in _list_values(case.callspec.params))
+            kept = set(choose_covering_cases([case.callspec.params for case in slow], uses=uses))
+            for case in (case for i, case in enumerate(slow) if i not in kept):
                 case.add_marker(pytest.mark.extra)
 
 
@@ -57,7 +74,7 @@ def choose_covering_cases(cases, at_most=None, uses=None):
 
     Each choice has the most unused values, and then the least used ones. ``uses`` counts them over several calls.
     """
-    values = [[(name, _identify(value)) for name, value in case.items()] for case in cases]
+    values = list(map(_list_values, cases))
     uses = collections.Counter() if uses is None else uses
 
     def rate(i):
@@ -71,6 +88,10 @@ def choose_covering_cases(cases, at_most=None, uses=None):
         chosen.append(best)
         uses.update(values[best])
     return chosen
+
+
+def _list_values(case):
+    return [(name, _identify(value)) for name, value in case.items()]
 
 
 def _identify(value):

@@ -1,8 +1,9 @@
 """The quick part of a parameter matrix still uses every value."""
 
+import collections
 import itertools
 
-from tests.matrices import choose_covering_cases, mark_wide_cases
+from tests.matrices import choose_covering_cases, mark_extra_cases, mark_wide_cases
 
 MATRIX = """
 import pytest
@@ -39,9 +40,33 @@ def test_one_case_of_each_test_and_of_each_feature_is_not_wide(pytester):
 
 
 def test_marker_makes_the_other_cases_slow(pytester):
-    pytester.makeini("[pytest]\nmarkers =\n slow\n extra\n covering")
+    pytester.makeini("[pytest]\nmarkers =\n slow\n covering")
     pytester.makeconftest("from tests.matrices import mark_redundant_cases as pytest_collection_modifyitems")
     pytester.makepyfile(MATRIX)
     items, _ = pytester.inline_genitems()
     assert [item.name for item in items if not item.get_closest_marker("slow")] == ["test_it[x-1]", "test_it[y-2]"]
     assert len(items) == 6
+
+
+LARGE = """
+import pytest
+@pytest.mark.parametrize("a", [0, *(pytest.param(a, marks=pytest.mark.slow) for a in range(1, 8))])
+@pytest.mark.parametrize("b", "xyz")
+def test_matrix(a, b): pass
+@pytest.mark.slow
+@pytest.mark.parametrize("a", range(20))
+def test_list(a): pass
+"""
+
+
+def test_slow_cases_that_only_repeat_values_are_extra(pytester):
+    pytester.makeini("[pytest]\nmarkers =\n slow\n extra")
+    pytester.makepyfile(LARGE)
+    items, _ = pytester.inline_genitems()
+    mark_extra_cases(items)
+    kept = collections.defaultdict(list)
+    for item in items:
+        if not item.get_closest_marker("extra"):
+            kept[item.originalname].append(item.callspec.params["a"])
+    assert sorted(kept["test_matrix"]) == [0, 0, *range(8)]
+    assert kept["test_list"] == list(range(20))

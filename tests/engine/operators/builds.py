@@ -8,7 +8,8 @@ from manyhands.engine.kernels.bindings import kernels, library
 
 #: Compiler flags for what any processor with AVX2 can run: vectors of 16 numbers as for AVX-512, and no intrinsics.
 OTHER_BUILDS = {"16 wide": ("-DW=16",), "portable": ("-mno-avx", "-mno-avx2", "-mno-fma", "-mno-f16c")}
-SLOW = (pytest.mark.slow, pytest.mark.timeout(600))
+#: Compiling takes minutes.
+SLOW = (pytest.mark.slow, pytest.mark.extra, pytest.mark.timeout(600))
 BUILDS = ["own", *(pytest.param(name, marks=SLOW) for name in OTHER_BUILDS)]
 PRODUCT_SOURCES = tuple(f"matmul/{x}.cpp" for x in ("instructions", "packed", "product", "matrix_unit"))
 #: Every kernel with threads needs the scheduler.

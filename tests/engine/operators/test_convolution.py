@@ -134,6 +134,7 @@ def test_inputs_may_have_more_than_two_to_the_31_numbers(name):
 
 
 @pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("build", OTHER_BUILDS)
 def test_the_source_for_other_processors_gives_torchs_results(build, pytestconfig):

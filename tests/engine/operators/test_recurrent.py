@@ -71,6 +71,7 @@ def test_results_equal_torchs_in_float64_and_repeat_exactly(examples):
 
 
 @pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("build", OTHER_BUILDS)
 def test_kernels_for_other_processors_are_correct(build, pytestconfig):
