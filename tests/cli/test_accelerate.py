@@ -195,7 +195,10 @@ def test_bad_input_is_rejected_before_any_work(run, monkeypatch, words, message)
 @pytest.mark.parametrize(
     "method", [pytest.param("fork", marks=pytest.mark.e2e("manyhands accelerate train.py")), slow("spawn")]
 )
-def test_an_interrupted_training_was_replayed_and_kept_its_own_modules(method):
+def test_an_interrupted_training_was_replayed_and_kept_its_own_modules(method, monkeypatch):
+    monkeypatch.setenv(
+        "PYTHONWARNINGS", "ignore:resource_tracker"
+    )  # whose process races with the loader's, in both ways
     Path("train.py").write_text(TRAINING)
     Path("secrets.py").write_text("KEY = 1")
     Path("fractions.py").touch()
