@@ -80,7 +80,9 @@ def train_with_lightning(device, folder, engine):
             return [optimizer], [{"scheduler": schedule, "interval": "step"}]
 
     quiet = dict.fromkeys(["logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"], False)
-    alone = lightning.pytorch.plugins.environments.LightningEnvironment()  # or it would start MPI
+    from lightning.pytorch.plugins.environments import LightningEnvironment
+
+    alone = LightningEnvironment()  # or it would start MPI
     trainer = lightning.Trainer(
         accelerator=device.type, devices=1, plugins=alone, max_epochs=1, gradient_clip_val=1.0, **quiet
     )
