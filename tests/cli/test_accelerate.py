@@ -196,9 +196,8 @@ def test_bad_input_is_rejected_before_any_work(run, monkeypatch, words, message)
     "method", [pytest.param("fork", marks=pytest.mark.e2e("manyhands accelerate train.py")), slow("spawn")]
 )
 def test_an_interrupted_training_was_replayed_and_kept_its_own_modules(method, monkeypatch):
-    monkeypatch.setenv(
-        "PYTHONWARNINGS", "ignore:resource_tracker"
-    )  # whose process races with the loader's, in both ways
+    # Python's resource tracker warns in some runs only, also without manyhands.
+    monkeypatch.setenv("PYTHONWARNINGS", "ignore:resource_tracker")
     Path("train.py").write_text(TRAINING)
     Path("secrets.py").write_text("KEY = 1")
     Path("fractions.py").touch()

@@ -13,7 +13,7 @@ from tests.communication.post import Post
 from tests.waiting import HANG_GUARD_S
 
 TRANSPORTS = ("single", "threads", "simulated", "shared", "gloo", "mpi", Post.name)
-#: Every size up to eight for our algorithms. On processes: odd and even, powers of two, and more than there are cores.
+#: Ranks that are processes take much memory, so they get fewer sizes. Other transports get each size up to eight.
 SIZES = {"single": (1,), "shared": (1, 2, 3, 4, 5, 8), "gloo": (1, 2, 3, 4), "mpi": (1, 2, 3, 4)}
 #: Engines that are not ours take seconds where there are more ranks than cores: those sizes wait for `make test-all`.
 #: One process alone on shared memory is in the contract of strategies.
