@@ -46,8 +46,12 @@ def build_sweep(options: Mapping[str, Any]) -> tuple[ScriptSweep, SweepFolder]:
         raise BadInput(f"sweep needs --over or --settings before the script's name, {_EXAMPLE}")
     grid.check(words)
     mean_over = list(filter(None, options.get("mean_over", list_repetitions(grid.names))))
-    for name in set(mean_over) - set(grid.names):
+    per = list(dict.fromkeys(filter(None, options.get("per", ()))))
+    for name in {*mean_over, *per} - set(grid.names):
         raise UnknownName("setting", name, grid.names)
+    for name in set(per) & set(options.get("mean_over", ())):
+        raise BadInput(f"--per {name} keeps its values apart, and --mean-over averages them. Leave out one of the two.")
+    mean_over = [name for name in mean_over if name not in per]
     code = list_code(words, is_module=is_module)
     sweep = ScriptSweep(
         id=secrets.token_hex(6),
@@ -62,6 +66,7 @@ def build_sweep(options: Mapping[str, Any]) -> tuple[ScriptSweep, SweepFolder]:
         shared=[str(path) + "/" * path.is_dir() for path in options.get("shared", ())],
         metrics=options.get("metric", ()),
         mean_over=mean_over,
+        per=per,
         switches=grid.list_switches(),
         gpus=options.get("gpus", 0 if any(chooses_own_gpu(fill_words(words, x)) for x in islice(grid, 1000)) else None),
         is_unprotected="unprotected" in options,
@@ -96,6 +101,8 @@ def _choose_metrics(sweep: ScriptSweep, options: Mapping[str, Any]) -> ScriptSwe
     objective = sweep.objective * (sweep.objective in names)
     if "best_epoch" in options and not objective:
         raise BadInput("--best-epoch needs --maximize or --minimize, which say what is best.")
+    if sweep.per and not objective:
+        raise BadInput("--per needs --maximize or --minimize, which say what is best.")
     at_best_epoch = bool(objective) and (sweep.at_best_epoch or "best_epoch" in options)
     return dataclasses.replace(sweep, metrics=texts, objective=objective, at_best_epoch=at_best_epoch)
 

@@ -55,6 +55,7 @@ def add_options(parser: Parser) -> None:
     add_option(group, "--minimize", "METRIC", "the same with the lowest first")
     add_switch(group, "--best-epoch", "take all metrics where that one is best, instead of their last values")
     add_option(group, "--mean-over", "NAMES", "settings to average over (default: seed, fold, repeat)", parse_name_list)
+    add_option(group, "--per", "NAMES", "name a best setting for each value of these, e.g. dataset", parse_name_list)
     hosts.add_options(parser, may_detach=True, has_peers=False)
     group = parser.add_argument_group("a cluster")
     add_switch(group, "--slurm", "submit the trials as a job array")

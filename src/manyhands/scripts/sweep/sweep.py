@@ -43,6 +43,8 @@ class ScriptSweep:
     shared: Sequence[str] = ()
     metrics: Sequence[str] = ()
     mean_over: Sequence[str] = ()
+    #: The settings, such as the data set, for each of whose values a best one of the others is named.
+    per: Sequence[str] = ()
     #: The name of the metric that ranks the settings, and whether all are taken at its best epoch instead of the last.
     objective: str = ""
     is_maximized: bool = False
