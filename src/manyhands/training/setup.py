@@ -44,6 +44,7 @@ from manyhands.training.checkpoints.model_record import describe_trained_model
 from manyhands.training.checkpoints.run_state import has_own_process
 from manyhands.training.checkpoints.save_and_resume import resume
 from manyhands.training.evaluation.evaluator import to_device
+from manyhands.training.evaluation.rare_class import build_rare_metrics
 from manyhands.training.evaluation.weight_average import WeightAverage
 from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.partitioning import build_on_all_ranks, map_stored_names, partition_model
@@ -143,7 +144,7 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
     setup = RunSetup(
         model=model,
         loss=loss,
-        metrics=metrics.build(task.metrics),
+        metrics=metrics.build(task.metrics) | ({} if loss is None else build_rare_metrics(splits)),
         average=None if task.ema is None else WeightAverage(replica, comm, task.ema, identical=strategy.identical),
         shapes=shapes,
         parameters=parameters,

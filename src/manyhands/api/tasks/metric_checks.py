@@ -25,6 +25,7 @@ from manyhands.training.evaluation.evaluator import (
     MetricAccumulator,
     format_unreachable_target,
 )
+from manyhands.training.evaluation.rare_class import build_rare_metrics
 from manyhands.training.task import Task, format_metric_specs
 
 
@@ -68,7 +69,7 @@ def probe_metrics(task: Task, model: torch.nn.Module, splits: Splits) -> MetricP
         return MetricProbe()
     ways = answers.add(outputs, target)
     way = infer_target_format(answers.sums.tolist())
-    figures, alone = MetricAccumulator(requested_metrics), SingleCommunicator()
+    figures, alone = MetricAccumulator(requested_metrics | build_rare_metrics(splits)), SingleCommunicator()
     with wrap_user_errors("metrics", format_metric_specs(task.metrics)), torch.no_grad(), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # metrics may warn that the samples are few
         figures.update_stateful(outputs, target, len(indices), alone)

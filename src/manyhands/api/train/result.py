@@ -25,6 +25,7 @@ from manyhands.training.attribute_changes import load_changes
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten
 from manyhands.training.checkpoints.final_weights import assign_state, map_final_weights
 from manyhands.training.evaluation.best import BestEvaluation
+from manyhands.training.evaluation.rare_class import RareClass, find_rare_class
 from manyhands.training.plan import Plan
 from manyhands.training.results import RunOutcome
 from manyhands.training.task import Task
@@ -49,6 +50,7 @@ class Result:
     overlap: TrainingOverlap | None = None  # for a user's file: the test samples that the model was trained on
     linear_baseline: LinearBaseline | None = None  # for a user's table or images: the result of a linear model
     r2: float | None = None  # for a user's regression: the share of the test set's variance that is explained
+    rare_class: RareClass | None = None  # for a user's file: the class whose recall is the metric ``rare_recall``
 
 
 class LastCheckpointNotWritten(CheckpointNotWritten):
@@ -124,6 +126,7 @@ def build_result(run: ResolvedRun, outcome: RunOutcome | None) -> Result:
         if test_loss is None or is_pretrained(model)
         else score_linear_model(decision.task, splits),
         r2=None if test_loss is None else compute_r2(test_loss, decision.task, splits),
+        rare_class=find_rare_class(splits),
     )
     if outcome.was_complete:
         log.warning(

@@ -11,7 +11,9 @@ from manyhands._internal.reports.document import Definitions, Document, Section
 from manyhands._internal.reports.formatting import format_bytes, format_count, format_seconds
 from manyhands.communication.payoff import HostPayoff
 from manyhands.communication.topology import Mesh
+from manyhands.errors import shorten
 from manyhands.parallel.interfaces import Measurement, StepParts
+from manyhands.training.evaluation.rare_class import RARE_RECALL
 from manyhands.training.logging.progress import format_rate
 from manyhands.training.task import Task, format_spec
 
@@ -87,6 +89,7 @@ def build_train_document(task: Task, result: Result) -> Document:
         rows = [(name, x.removesuffix(", the largest worker")) for name, x in rows if name not in _PARALLEL_ROWS]
     overlap = {} if result.overlap is None else {"overlap": result.overlap._asdict()}
     scores = {"r2": result.r2, "linear_baseline": result.linear_baseline and result.linear_baseline._asdict()}
+    scores |= {"rare_class": result.rare_class and result.rare_class._asdict()}
     values = run.as_dict() | overlap | {name: value for name, value in scores.items() if value is not None}
     return Document([Section(title, [Definitions(outcome), "", Definitions(rows)])], values)
 
@@ -217,7 +220,7 @@ def _format_metric_rows(run: Measurement, unit: float | None = None) -> SummaryR
             return f"{value:.4g}"
         return f"{value * unit:,.5g} in the target's unit; standardized, {value:.4g}"
 
-    others = ((name, value) for name, value in run.metrics.items() if name != "accuracy")
+    others = ((name, value) for name, value in run.metrics.items() if name not in ("accuracy", RARE_RECALL))
     return [(f"test {name}", "not measured" if value is None else format_value(name, value)) for name, value in others]
 
 
@@ -231,8 +234,18 @@ def _format_score_rows(run: Measurement, result: Result) -> SummaryRows:
         rows[:0] = [("test r²", f"{result.r2:.3f}")] if result.r2 is not None else []
         rows[1:1] = [("baseline", str(result.baseline))] * (result.baseline is not None)
         rows[1:1] = [("linear model", str(result.linear_baseline))] * (result.linear_baseline is not None)
+    rows[1:1] = _format_recall_rows(run, result)
     overlap = [("overlap", str(result.overlap))] * bool(rows and result.overlap)
     return [*(rows or [("test accuracy", "not measured")]), *_format_metric_rows(run, unit), *overlap]
+
+
+def _format_recall_rows(run: Measurement, result: Result) -> SummaryRows:
+    """Format how many test samples of a rare class the model finds."""
+    rare, recall = result.rare_class, run.metrics.get(RARE_RECALL)
+    if rare is None or recall is None:
+        return []
+    found = f"{round(recall * rare.test_samples):,} of {rare.test_samples:,} found"
+    return [("test recall", f"{recall:.2%} of the rare class {shorten(rare.name, 25)} ({found})")]
 
 
 def _format_next_steps(task: Task, result: Result) -> SummaryRows:
