@@ -164,6 +164,8 @@ class Task:
             if isinstance(self.test_data, str | os.PathLike):
                 object.__setattr__(self, "test_data", complete_test_spec(os.fspath(self.test_data)))
             is_built_in = isinstance(self.model, str) and self.model.partition("(")[0].strip() in list(models)
+            kind = get_spec_kind(self.data)
+            is_own_on_table = kind == "table" and not (is_built_in or is_pretrained)
             data = complete_file_spec(
                 self.data,
                 target_column=self.target_column,
@@ -171,7 +173,7 @@ class Task:
                 pretrained=self.model if is_pretrained else None,
                 exported=None if file[1].get("exported") is False else find_export(self.model),
                 base=find_export(self.model) if file[1].get("exported") is False else None,
-                centers=(is_built_in and get_spec_kind(self.data) == "images") or None,
+                centers=False if is_own_on_table else (is_built_in and kind == "images") or None,
                 split_by_group=self.split_by_group,
                 split_by_time=self.split_by_time,
             )

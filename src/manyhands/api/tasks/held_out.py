@@ -148,8 +148,8 @@ def _plan_linear(splits: Splits, rows: int) -> dict[str, Any]:
     decay = (2 if splits.class_names is None or splits.classes == 2 else 1) / rows
     epochs = math.ceil(LINEAR_STEPS / batches)
     optimizer = f"adam(lr={min(0.2, 1 / math.sqrt(features), 30 / features):.2g}"
-    # Pixels move together, and Adam would weigh their noise too much.
-    if (splits.description or {})["kind"] == "images":
+    # Pixels move together, and Adam would weigh their noise too much. A squared error would diverge at this rate.
+    if (splits.description or {})["kind"] == "images" and splits.class_names is not None:
         optimizer = f"sgd(lr={min(1, 40 / features):.2g}, momentum=0.9, nesterov=True"
     return {
         "model": LINEAR_MODEL,

@@ -19,13 +19,18 @@ import safetensors.torch
 from manyhands._internal.host import file_system, system
 from manyhands._internal.state_tree import decode, encode
 from manyhands.tasks.data import Arrays, Splits, load
+from manyhands.tasks.data.dataset import CollatedDataset
 from manyhands.tasks.data.loading import PreloadedSpec, log_source
 from manyhands.tasks.data.sequences import RaggedRows, TokenSequences
+from manyhands.tasks.data.user_files.images import ImageSamples
+from manyhands.tasks.data.user_files.pretrained import ImageFormat
 from manyhands.tasks.data.user_files.spec import get_spec_kind, parse_file_spec
 from manyhands.training.task import Task
 
 _PARSED_KINDS = ("table", "records")
-_RECORDS: dict[str, type] = {kind.__name__: kind for kind in (Splits, RaggedRows, TokenSequences)}
+_RECORDS: dict[str, type] = {
+    kind.__name__: kind for kind in (Splits, RaggedRows, TokenSequences, ImageSamples, ImageFormat)
+}
 
 
 def attach_samples(task: Task, splits: Splits) -> Task:
@@ -64,6 +69,7 @@ def parse_on_one_rank(task: Task, cleanup: contextlib.ExitStack, *, timeout_s: f
 
 def _write_samples(file: BinaryIO, splits: Splits) -> None:
     pairs: dict[str, Any] = {name: (x.inputs, x.target) for name, x in vars(splits).items() if isinstance(x, Arrays)}
+    pairs |= {name: x.items for name, x in vars(splits).items() if isinstance(x, CollatedDataset)}
     structure, tensors = encode(dataclasses.replace(splits, **pairs), _RECORDS)
     file.seek(0)
     file.truncate()
@@ -80,4 +86,5 @@ def _read_samples(file: BinaryIO) -> Splits | None:
     sets: dict[str, Any] = {
         name: Arrays(*x) for name in ("train", "test") if isinstance(x := getattr(splits, name), tuple)
     }
+    sets |= {name: CollatedDataset(x) for name, x in vars(splits).items() if isinstance(x, ImageSamples)}
     return dataclasses.replace(splits, **sets)

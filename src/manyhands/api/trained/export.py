@@ -25,6 +25,7 @@ log = logging.getLogger(__name__)
 
 #: Entries of ``data.json`` that concern the training file, and not the model's inputs.
 _PRIVATE_KEYS = ("path", "sha256", "test_sha256", "pretrained")
+_PRIVATE_OPTIONS = ("test_data", "image_folder")
 _WRITING_PREFIX = ".writing-"
 _PROCESSOR_FILE = "preprocessor_config.json"
 
@@ -94,7 +95,7 @@ def _write_model(stored: StoredModel, folder: Path, *, adapter: bool) -> dict[st
     record, spec = stored.record, stored.pretrained_spec
     data = {key: value for key, value in stored.description.items() if key not in _PRIVATE_KEYS}
     if "options" in data:
-        data["options"] = {name: value for name, value in data["options"].items() if name != "test_data"}
+        data["options"] = {name: value for name, value in data["options"].items() if name not in _PRIVATE_OPTIONS}
     if spec is not None and data.get("notation", {}).get("has_transparency"):
         log.warning(
             "training put transparent images on white, and %s's own preprocessing does not. Do that before you pass "

@@ -91,6 +91,9 @@ class SampleReader:
         self._kind = None if self._path is None else get_file_kind(self._path)
         if self._path is None and (isinstance(source, Mapping) or hasattr(source, "columns")):
             self._kind = "table"
+        if "images" in self._description and self._kind != "table":
+            has_rows = all(isinstance(x, Mapping) for x in source) if self._path is None else self._kind == "records"
+            self._kind = "table" if has_rows else self._kind
         if self._path is not None and self._kind == "text" and "text_column" in self._description:
             from manyhands.tasks.data.user_files.table_source import TableSource
 
@@ -108,6 +111,8 @@ class SampleReader:
                 names = format_names(dict.fromkeys(x.get("column", x["name"]) for x in description["inputs"]))
                 raise UnreadableFile(f"the model takes a .csv, .tsv, .xlsx or .parquet table with the columns {names}.")
             return self._iter_rows(description, TABLE_BATCH_SIZE)
+        if "images" in description and self._kind == "table":
+            return self._iter_image_rows()
         if self._tokenizer is None and self._copied:
             raise UnreadableFile("only the columns of a table and the keys of records can be copied.")
         if self._path is not None and self._kind == "arrays" and self._tokenizer is None:
@@ -258,15 +263,44 @@ class SampleReader:
 
     def _list_images(self) -> list[str]:
         if self._path is None:
-            if self._kind == "table" or not all(isinstance(item, str | os.PathLike) for item in self._source):
+            if not all(isinstance(item, str | os.PathLike) for item in self._source):
                 raise UnreadableFile("the model takes the paths of images.")
             return list(map(os.fspath, self._source))
         found = images.list_files(self._path) if self._path.is_dir() else [self._path]
         if not any(map(images.is_image, found)):
-            raise UnreadableFile("the model takes an image, or a folder with images.")
+            raise UnreadableFile("the model takes an image, a folder with images, or a table of their paths.")
         if others := [file.name for file in found if not images.is_image(file)]:
             log.warning("left out, since they are not images: %s", format_names(others, 4))
         return list(map(os.fspath, filter(images.is_image, found)))
+
+    def _iter_image_rows(self) -> Iterator[SampleBatch]:
+        from manyhands.tasks.data.user_files import image_paths
+
+        known = self._description
+        column = place = None  # the first block settles them
+        for table in self._iter_tables(as_list(known.get("image_column")), known):
+            column = column or image_paths.find_image_column(table, self._options, known)
+            assert column is not None
+            cells = table.copy_texts(column)
+            place = place or image_paths.find_image_place(cells, self._path, self._options, known)
+            labels = {column: cells} | self._copy_columns(table)
+            decode = functools.partial(self._decode_row, table, column, list(map(place.locate, cells)))
+            for rows in _iter_groups(range(len(cells)), SAMPLE_BATCH_SIZE):
+                decoded, errors = _collect(rows, decode)
+                copies = {name: texts[rows[0] : rows[-1] + 1] for name, texts in labels.items()}
+                yield SampleBatch(len(rows), torch.stack(decoded) if decoded else None, errors, copies)
+
+    def _decode_row(self, table: RawTable, column: str, files: Sequence[str], row: int) -> Tensor:
+        from manyhands.tasks.data.user_files.image_paths import describe_absent
+
+        if row in table.errors:
+            raise UnreadableFile(table.errors[row])
+        if not os.path.isfile(files[row]):
+            raise UnreadableFile(f"{describe_absent(table, column, row, files[row])}.")
+        try:
+            return images.decode_image(files[row], pretrained.ImageFormat.from_description(self._description))
+        except images.UnreadableImage as e:
+            raise UnreadableFile(f"{table.locate(column, row)}, which cannot be read ({e.reason}).") from None
 
     def _iter_images(self, sources: Iterable[Any], *, has_names: bool) -> Iterator[SampleBatch]:
         form = pretrained.ImageFormat.from_description(self._description)

@@ -6,6 +6,7 @@ These are sent to the hosts:
   files of their packages
 - ``--config``, and all that ``--send`` names
 - up to a limit: the files and folders that other options name, and the files, not folders, among a script's arguments
+- up to the same limit: the images that a table of training names
 """
 
 import argparse
@@ -25,7 +26,7 @@ from typing import Any
 from manyhands._internal import files, local_imports
 from manyhands._internal.host.link_timeout import LINK_TIMEOUT_VARIABLE, read_link_timeout_s
 from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_local_path
-from manyhands._internal.model_names import find_export_fingerprints, name_model_folder
+from manyhands._internal.model_names import find_export, find_export_fingerprints, name_model_folder, read_export
 from manyhands.communication.topology import parse_mesh
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
@@ -49,6 +50,8 @@ from manyhands.training.task import Task
 log = logging.getLogger(__name__)
 
 MAX_RANKS = 2**16
+#: The fields of a task that decide how its table is read.
+_TABLE_SETTINGS = ("model", "data", "target_column", "test_data")
 _QUOTED_PATH = re.compile(r"""["']([\w.][\w ./+-]{0,200})["']""")
 _FACTORY_MODULE = re.compile(r"(?<![\w./-])([A-Za-z_][\w.]*):[A-Za-z_]")
 #: Folders that all link to each other have a factorial number of paths.
@@ -106,6 +109,8 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
     out = placed.pop("out", None) if args.command != "calibrate" else None
     collector = _InputCollector([*own_words, *script_words], list(written.values()))
     collector.add_command(options, own_words, [value for value in (task | plan).values() if isinstance(value, str)])
+    if "data" in options:
+        collector.add_table_images(options if "resume" in options else task | options)
     inputs = collector.build()
     if out is not None and any(p.resolve().is_relative_to(out.resolve()) for p in (Path(), *inputs.code.values())):
         raise BadInput(
@@ -318,7 +323,7 @@ class _InputCollector:
         named = [
             typed for name in ("data_dir", "study") if name in options for typed in self.find_spellings(options[name])
         ]
-        named += [options["data"]] if is_path(options.get("data")) else []
+        named += [options[name] for name in ("data", "test_data") if is_path(options.get(name))]
         if isinstance(model := options.get("model"), str) and name_model_folder(model) != model:
             named.append(model)
         for spec in [*(value for name, value in options.items() if isinstance(value, str) and name != "out"), *stored]:
@@ -335,6 +340,27 @@ class _InputCollector:
                 self._relocate([typed], path)
                 if not found.keys() <= self._code.keys():
                     self._data[typed] = found
+
+    def add_table_images(self, settings: Mapping[str, Any]) -> None:
+        """Add the images that the table of ``--data``, and that of ``--test-data``, names for training."""
+        if parse_file_spec(data := settings["data"]) is None:
+            return
+        from manyhands.tasks.data.user_files.image_paths import list_named_images  # which imports pyarrow
+
+        task = Task(**{name: settings[name] for name in _TABLE_SETTINGS if name in settings})
+        known: dict[str, Any] = {}
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+            if "resume" in settings:
+                known = dict(json.loads(Path(settings["out"], "data.json").read_bytes()))
+            elif export := find_export(task.model):
+                known = read_export(Path(export))["data"]
+        is_absolute = any(os.path.isabs(os.path.expanduser(typed)) for typed in iter_path_candidates(data))
+        for named in (named for named in list_named_images(task.data, known) if named.files):
+            folder = os.path.commonpath([os.path.dirname(os.path.abspath(file)) for file in named.files])
+            typed = folder if is_absolute or named.are_absolute else os.path.relpath(folder)
+            found = {get_host_path(file): Path(file) for file in named.files}
+            if not found.keys() <= self._code.keys():
+                self._data[typed] = self._data.get(typed, {}) | found
 
     def _relocate(self, spellings: Sequence[str], path: Path) -> None:
         place = get_host_path(path)

@@ -21,8 +21,9 @@ from manyhands.tasks.data.user_files import dates
 from manyhands.tasks.data.user_files.cells import ID_NAME, is_date, is_missing, normalize_name
 from manyhands.tasks.data.user_files.dates import DATE_NAME, infer_times
 from manyhands.tasks.data.user_files.numbers import MAX_RARE_WORDS
-from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, format_names
+from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, format_names, format_option_hint
 from manyhands.tasks.data.user_files.raw_table import Cells, TextColumn, find_spellings, is_alphabet, list_categories
+from manyhands.tasks.data.user_files.spec import IMAGE_SUFFIXES
 
 #: So many of a column's most frequent categories get a feature each, however rare they are.
 _FIRST_CATEGORIES = 100
@@ -32,7 +33,6 @@ _MIN_CATEGORY_ROWS = 10
 _MAX_FURTHER_FEATURES, _MAX_FURTHER_CELLS = 2_000, 2**26
 #: A trend keeps its scale while its range grows by up to this factor. Larger inputs would upset the training.
 _MAX_GROWTH = 5
-_IMAGE_PATH = re.compile(r"(?i)\.(?:png|jpe?g|bmp|gif|tiff?|webp)$")
 _INDEX_NAME = re.compile(r"unnamed:?\d+|index(level\d+)?|idx|row(names?|number)?|no|nr|#")
 
 #: How one column, or one part of a date, is encoded: an item of ``inputs`` in ``data.json``.
@@ -68,11 +68,11 @@ def _find_reason_to_omit(name: str, cells: Cells) -> str | None:
 def _explain_omission(found: InputCandidates, name: str, cells: TextColumn) -> None:
     """Tell the user if a column of texts that is left out was probably meant as an input."""
     words = [cell for cell in cells.words.values if not is_missing(cell)]
-    if words and all(map(_IMAGE_PATH.search, words)):
+    if words and all(word.lower().endswith(IMAGE_SUFFIXES) for word in words):
         found.omitted[name] = "paths of images"
         found.warnings.append(
-            f"column {name} names images, which a table's model does not see. To train on them, put those of each "
-            "class into a subfolder, and give the folder as --data"
+            f"column {name} names images, which this model does not see. To train on them instead, give each row "
+            f"the path of a file on this machine, and name the column: {format_option_hint(f'image_column={name!r}')}"
         )
     elif not ID_NAME.fullmatch(name) and 0 < 10 * len(odd := [x for x in words if not x.isdigit()]) < len(words):
         found.notes.append(

@@ -4,7 +4,7 @@ import dataclasses
 import os
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice
 from math import prod
 from pathlib import Path
@@ -19,12 +19,12 @@ from manyhands.errors import BadInput
 from manyhands.tasks.data.dataset import Arrays, CollatedDataset, Dataset, Splits
 from manyhands.tasks.data.user_files import split
 from manyhands.tasks.data.user_files.classes import get_known_classes, keep_known_classes
-from manyhands.tasks.data.user_files.hashes import SampleFields, hash_texts
+from manyhands.tasks.data.user_files.hashes import Hashes, SampleFields, hash_texts
 from manyhands.tasks.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names
 from manyhands.tasks.data.user_files.pretrained import ImageFormat, load_image_format
+from manyhands.tasks.data.user_files.spec import IMAGE_SUFFIXES
 from manyhands.tasks.data.user_files.split import build_splits
 
-SUFFIXES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm", ".avif")
 #: Images of one size keep it up to this side; all others are scaled to `DEFAULT_SIDE`.
 MAX_KEPT_SIDE, DEFAULT_SIDE = 256, 64
 #: Samples up to this size are decoded once and kept in memory; more are decoded whenever they are used.
@@ -50,13 +50,20 @@ class _ImageHeader(NamedTuple):
     has_transparency: bool
 
 
+class UnreadableImage(BadInput):
+    """An image that is damaged. A table names the row that has its ``source``."""
+
+    source: str
+    reason: str
+
+
+@dataclasses.dataclass(eq=False)
 class ImageSamples:
     """A map-style data set that decodes images, from files or from uint8 arrays (height, width, channels)."""
 
-    def __init__(self, sources: Sequence[Any], target: Tensor, form: ImageFormat) -> None:
-        self.sources = sources
-        self.target = target
-        self.form = form
+    sources: Sequence[Any]
+    target: Tensor
+    form: ImageFormat
 
     def __len__(self) -> int:
         return len(self.sources)
@@ -83,7 +90,9 @@ def _open_image(source: Any, *, decode: bool) -> Any:
             is_turned = "exif" in image.info and image.getexif().get(_ORIENTATION_TAG) in (5, 6, 7, 8)
             return _ImageHeader(image.size[::-1] if is_turned else image.size, image.mode, image.has_transparency_data)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as e:
-        raise BadInput(f"the image {source} cannot be read ({e}). Replace or delete it.") from None
+        error = UnreadableImage(f"the image {source} cannot be read ({e}). Replace or delete it.")
+        error.source, error.reason = source, str(e)
+        raise error from None
 
 
 def decode_image(source: Any, form: ImageFormat) -> Tensor:
@@ -186,7 +195,7 @@ def list_files(folder: Path) -> list[Path]:
 
 def is_image(path: Path) -> bool:
     """Return whether a file's name is that of an image."""
-    return path.suffix.lower() in SUFFIXES
+    return path.suffix.lower() in IMAGE_SUFFIXES
 
 
 def _list_classes(folder: Path) -> dict[str, list[Path]]:
@@ -273,6 +282,16 @@ def _read_identity(source: str) -> bytes:
         return b"%d " % size_B + file.read()
 
 
+def identify_images(sources: Iterable[str]) -> SampleFields:
+    """Return the hashes by which copies of image files are recognized."""
+    return SampleFields({"image": hash_texts(map(_read_identity, sources))})
+
+
+def hash_image_names(classes: Iterable[str], sources: Iterable[str]) -> Hashes:
+    """Return the hashes by which images draw their side of the split: those of their classes and file names."""
+    return hash_texts(f"{name}/{os.path.basename(file)}" for name, file in zip(classes, sources, strict=True))
+
+
 def load_images(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Splits:
     """Load images for a classification; the classes are the subfolders, in sorted order."""
     train_folder, test_folders = _find_splits(path)
@@ -300,11 +319,11 @@ def load_images(path: Path, options: FileOptions, known: Mapping[str, Any]) -> S
     labeled = [(file, numbers[name]) for part in (train, test) for name, files in part.items() for file in files]
     sources = [str(file) for file, _ in labeled]
     labels = np.array([label for _, label in labeled], dtype=np.int64)
-    fields = SampleFields({"image": hash_texts(map(_read_identity, sources))})
+    fields = identify_images(sources)
     sides = split.SampleSplit(fields, np.arange(len(labels)) >= sum(map(len, train.values())))
     if not test:
-        names = (f"{classes.names[label]}/{file.name}" for file, label in labeled)
-        sides = split.choose_test_samples(fields, lambda: hash_texts(names), labels, options, known)
+        names = [classes.names[label] for _, label in labeled]
+        sides = split.choose_test_samples(fields, lambda: hash_image_names(names, sources), labels, options, known)
     is_test = sides.is_test
     sets, form, description = build_image_sets(sources, torch.from_numpy(labels), is_test, options, known)
     counts = Counter(labels.tolist())

@@ -25,7 +25,7 @@ MAX_INTEGER_CLASSES = 20
 KEY_OPTIONS = ("prompt_key", "completion_key", "text_key", "messages_key")
 _OPTIONS_BY_KIND = {
     "table": "target_column objective test_fraction ignore categorical keep_case text_column header decimal encoding "
-    "length day_first last_year sheet test_data split_by_group split_by_time bad_cells",
+    "length day_first last_year sheet test_data split_by_group split_by_time bad_cells image_column image_folder size",
     "arrays": "target_column objective test_fraction size test_data",
     "text": "test_fraction encoding length test_data",
     "records": "test_fraction encoding length prompt_key completion_key text_key messages_key test_data",
@@ -37,6 +37,7 @@ _OPTIONS_BY_KIND = {
 #: Version 3 split by the order of the columns, took ranges such as 1200-1400 for codes, and did not center pixels.
 #: Version 4 took estimates such as "About 5000" for codes, read all files of Iceberg and Hudi, and cut no long line.
 #: It also ignored time zones, and gave no feature to a category beyond the 100 most frequent of its column.
+#: And it left out a column with the paths of images, and trained on the others.
 VERSION = 5
 _HINT = re.compile(r"--data \"file\('PATH', (.*?)\)\"")
 
@@ -59,6 +60,8 @@ class FileOptions:
     categorical    columns that hold categories, even if they look like numbers, dates or identifiers
     keep_case      columns whose categories or classes differ by letter case, such as AA, Aa and aa
     text_column    the column that a model with a tokenizer reads, or a pair of columns
+    image_column   the column with the paths of the images to train on
+    image_folder   the folder in which those paths begin, if it is not that of the table
     header         whether a table has a row of column names
     decimal        the decimal mark, ``.`` or ``,``
     bad_cells      ``missing`` reads a cell that is no number, or has another unit, as missing in a column of numbers
@@ -74,6 +77,7 @@ class FileOptions:
     exported       the exported folder whose encoding is kept; a `Task` fills it in. False fits the encoding anew
     base           that folder if the encoding is fitted anew; a `Task` fills it in
     centers        whether pixels are standardized by the training images; a `Task` with a built-in model fills it in
+                   for a folder. Those of a table are, unless the model is published, or a `Task` has the user's own
     version        an earlier `VERSION`, as for a resumed run that has begun with it
     pretrained     the ``hf:`` or ``timm:`` model whose tokenizer or image format is used; a `Task` fills it in
     """
@@ -105,7 +109,9 @@ class FileOptions:
     last_year: int | None = None
     base: str | None = None
     bad_cells: str | None = None
-    centers: bool = False
+    centers: bool | None = None
+    image_column: str | int | None = None
+    image_folder: str | None = None
 
     def get_given(self) -> dict[str, Any]:
         """Return the options that are set, except those that follow from the model and the run."""
@@ -122,6 +128,7 @@ class FileOptions:
             "header": (isinstance(self.header, bool), "True or False"),
             "day_first": (isinstance(self.day_first, bool), "True or False"),
             "test_data": (isinstance(self.test_data, str) and not fraction, "a path, and comes without test_fraction"),
+            "image_folder": (isinstance(self.image_folder, str) and os.path.isdir(self.image_folder), "a folder"),
             "last_year": (is_int_at_least(self.last_year, 1000), "a year with four digits"),
             "text_column": (len(as_list(self.text_column)) in (1, 2), "one column, or a pair of them"),
             "decimal": (self.decimal in (".", ","), "'.' or ','"),

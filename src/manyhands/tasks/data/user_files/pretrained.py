@@ -65,7 +65,10 @@ def _parse_model(model: str, *, reads_text: bool = True) -> PretrainedSpec:
     if spec is None:
         raise UnreadableFile(f"pretrained={model!r}; it must be hf:NAME or timm:NAME.")
     if reads_text and spec.library == "timm":
-        raise UnreadableFile(f"model {spec} takes images: a folder with a subfolder for each class, or an .npz.")
+        raise UnreadableFile(
+            f"model {spec} takes images: a folder with a subfolder for each class, a table "
+            "with a column of their paths, or an .npz."
+        )
     return spec
 
 

@@ -78,11 +78,13 @@ def read_file(path: Path, given: dict[str, Any]) -> Splits:
     if known.get("split", {}).get("fraction") == 0 and "test_fraction" not in known.get("options", {}):
         del known["split"]["fraction"]  # its run had a test file, which this one lacks
     notes = []
-    if known and known.get("kind") != kind:
+    if known and not _suits(kind, known):
         notes = [f"the model was trained on {known.get('kind')}, so it has to learn the encoding of this file anew"]
         notes, known = notes * ("target" in known or "characters" in known), {}
     history = known | ({"fingerprints": Fingerprints.read(Path(base))} if base and exported else {})
-    is_refitted = not known and exported.get("kind") == kind
+    is_refitted = not known and _suits(kind, exported)
+    if is_refitted and exported["kind"] == "table":  # its weights take columns, even if one of them names images
+        history["kind"] = "table"
     if is_refitted and options.version >= 3 and exported.get("split", {}).get("fraction"):
         history["split"] = exported["split"]
     splits = _load(path, kind, options, history if options.test_data is None else without_split(history))
@@ -98,6 +100,11 @@ def read_file(path: Path, given: dict[str, Any]) -> Splits:
     return splits if options.test_data is None else _add_test_file(splits, options.test_data, options)
 
 
+def _suits(kind: str, known: Mapping[str, Any]) -> bool:
+    """Return whether a model can read a kind of file. A table may name images."""
+    return known.get("kind") == kind or (kind == "table" and known.get("kind") == "images")
+
+
 def read_scored_file(
     path: Path, options: FileOptions, known: Mapping[str, Any], *, keeps_split: bool = False
 ) -> Splits:
@@ -105,7 +112,7 @@ def read_scored_file(
 
     If the file has a test set of its own, or if it ``keeps_split``, only its test samples count.
     """
-    if (kind := _find_kind(path, options, known)) != known["kind"]:
+    if not _suits(kind := _find_kind(path, options, known), known):
         raise BadInput(f"data {path}: it is read as {kind}, and the model is trained on {known['kind']}.")
     known = {**known, "is_scored": True}
     splits = _load(path, kind, options, known if keeps_split else without_split(known))
@@ -126,7 +133,8 @@ def _add_test_file(splits: Splits, spec: str, options: FileOptions) -> Splits:
     if splits.test is not None:
         raise BadInput(f"data {description['path']} has a test set of its own. Leave out --test-data (test_data=).")
     path, given = parse_file_spec(spec) or (Path(spec), {})
-    kept = {name: getattr(options, name) for name in ("pretrained", "version", "target_column", "header", "bad_cells")}
+    of_columns = ("target_column", "header", "bad_cells") if get_file_kind(path) != "images" else ()
+    kept = {name: getattr(options, name) for name in ("pretrained", "version", *of_columns)}
     known: dict[str, Any] = description | {"fingerprints": Fingerprints.from_tensors(splits.fingerprints or {})}
     if "notation" in known and path.exists() and path.samefile(description["path"]):
         known["notation"] = known["notation"] | {"sheet": None}  # the training sheet is not the one to test on
@@ -136,8 +144,8 @@ def _add_test_file(splits: Splits, spec: str, options: FileOptions) -> Splits:
     description |= {"test_samples": len(tested.test), "test_sha256": tested.description["sha256"]}
     description |= {key: tested.description[key] for key in ("target", "tokens") if key in description}
     description["overlap"] = tested.description["overlap"]
-    if "name" in description.get("target", {}):
-        description["target"] = {**description["target"], "name": (splits.description or {})["target"]["name"]}
+    if "name" in known.get("target", {}):
+        description["target"] = {**description["target"], "name": known["target"]["name"]}
     unit = splits.source.rpartition(" test ")[2].partition(",")[0]
     return dataclasses.replace(
         splits,
@@ -195,6 +203,8 @@ def _load(path: Path, kind: str, options: FileOptions, known: Mapping[str, Any])
     description = (
         origin | {"pretrained": options.pretrained, "version": options.version} | dict(splits.description or {})
     )
+    if "image_column" in description:  # its loader has hashed the images
+        description["sha256"] = hashlib.sha256(f"{digest} {description['sha256']}".encode()).hexdigest()
     if options.version == 1:
         description.pop("split", None)
     if splits.class_names is not None:
@@ -257,7 +267,8 @@ def check_same_file(run: Path, splits: Splits, stored: Path | None = None) -> No
         return
     if now is None or now["sha256"] != saved["sha256"]:
         is_same_path = now is not None and now["path"] == saved["path"]
-        problem = "which has changed since" if is_same_path else f"and this data differs ({splits.source})"
+        subject = "which, or one of whose images," if "image_column" in saved else "which"
+        problem = f"{subject} has changed since" if is_same_path else f"and this data differs ({splits.source})"
     elif now.get("test_sha256") != saved.get("test_sha256"):
         problem = f"and its test set differs from this one: it was {saved['options'].get('test_data', 'a part of it')}"
     elif changed := next(

@@ -14,6 +14,7 @@ from manyhands.tasks.data import datasets
 
 FILE_SPEC = "file"
 _PARQUET_SUFFIXES, _WORKBOOK_SUFFIXES = (".parquet", ".pq"), (".xlsx", ".xlsm")
+IMAGE_SUFFIXES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm", ".avif")
 KINDS_BY_SUFFIX = {
     **dict.fromkeys((".csv", ".tsv", ".tab", ".data", *_PARQUET_SUFFIXES, *_WORKBOOK_SUFFIXES), "table"),
     **dict.fromkeys((".txt", ".text", ".md", ".rst", ".tex"), "text"),
@@ -50,6 +51,8 @@ def parse_file_spec(spec: Any) -> tuple[Path, dict[str, Any]] | None:
         return None  # reported when it is loaded
     if isinstance(options.get("test_data"), str):
         options["test_data"] = complete_test_spec(options["test_data"])
+    if isinstance(options.get("image_folder"), str):
+        options["image_folder"] = str(make_absolute(options["image_folder"]))
     return make_absolute(paths[0]), options
 
 

@@ -28,7 +28,8 @@ _OTHER_LOGS = {"Iceberg": "metadata/*.metadata.json", "Hudi": ".hoodie"}
 def list_input_columns(known: Mapping[str, Any]) -> list[str]:
     """Return the columns that a model reads."""
     entries = known.get("inputs", ())
-    return as_list(known.get("text_column")) or list(dict.fromkeys(x.get("column", x["name"]) for x in entries))
+    named = as_list(known.get("text_column") or known.get("image_column"))
+    return named or list(dict.fromkeys(x.get("column", x["name"]) for x in entries))
 
 
 class TableSource:

@@ -18,6 +18,8 @@ from manyhands.tasks.data.user_files.cells import normalize_name, parse_number
 from manyhands.tasks.data.user_files.columns import InputEntry
 from manyhands.tasks.data.user_files.differences import Differences
 from manyhands.tasks.data.user_files.hashes import Hashes, SampleFields, hash_texts
+from manyhands.tasks.data.user_files.image_paths import find_image_column
+from manyhands.tasks.data.user_files.image_tables import load_image_table
 from manyhands.tasks.data.user_files.known import without_encoding
 from manyhands.tasks.data.user_files.numbers import ParsedColumns, parse_columns
 from manyhands.tasks.data.user_files.options import (
@@ -55,11 +57,17 @@ class _FittedTable(NamedTuple):
 
 
 def load_table(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Splits:
-    """Load a table for a classification or a regression. What is ``known`` of its encoding is kept."""
-    tokenizer = _load_tokenizer(options)
-    if ("inputs" if tokenizer is None else "text_column") not in known:
-        known = without_encoding(known)
+    """Load a table, or the images that it names, to classify or regress. What is ``known`` of its encoding is kept."""
+    is_kept = known.get("kind") == "images" or ("inputs" if options.pretrained is None else "text_column") in known
+    earlier, known = known, known if is_kept else without_encoding(known)
     table = read_table(source := TableSource(path, options, known))
+    layout = _describe_layout(table, source, options)
+    if (column := find_image_column(table, options, earlier)) is not None:
+        target = _read_target(table, _find_image_target(table, column, options, known), options, known)
+        return load_image_table(table, column, target, path=path, layout=layout, options=options, known=known)
+    if options.size is not None:
+        raise UnreadableFile("size does not apply to tables without a column of images.")
+    tokenizer = _load_tokenizer(options)
     name = targets.find_target_column(table, options, known)
     if name in table.find_columns(options.ignore if "target" not in known else None):
         raise UnreadableFile(f"the target column {name} is among those to ignore.")
@@ -70,15 +78,8 @@ def load_table(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Sp
     else:
         fitted = _fit_columns(table, name, options, known)
     is_test = fitted.sides.is_test
-    values, target, notes = fitted.target.encode(is_test)
-    layout: dict[str, Any] = {
-        "encoding": table.encoding,
-        "separator": table.separator,
-        "reads_types": source.reads_types,
-    }
-    layout |= {"sheet": table.sheet, "header": source.header} if options.version >= 3 else {}
-    layout |= {} if table.has_header else {"columns": max(map(int, table.columns))}
-    description = {"target": target, "has_header": table.has_header, **fitted.description}
+    values, encoding, notes = fitted.target.encode(is_test)
+    description = {"target": encoding, "has_header": table.has_header, **fitted.description}
     description["notation"] = layout | description.get("notation", {})
     encoder = TableEncoder(description, tokenizer)
     sets: list[Dataset] = []
@@ -101,6 +102,28 @@ def load_table(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Sp
         test_places=fitted.target.rows[is_test],
         differences=fitted.differences,
     )
+
+
+def _describe_layout(table: RawTable, source: TableSource, options: FileOptions) -> dict[str, Any]:
+    layout: dict[str, Any] = {
+        "encoding": table.encoding,
+        "separator": table.separator,
+        "reads_types": source.reads_types,
+    }
+    layout |= {"sheet": table.sheet, "header": source.header} if options.version >= 3 else {}
+    return layout | ({} if table.has_header else {"columns": max(map(int, table.columns))})
+
+
+def _find_image_target(table: RawTable, images: str, options: FileOptions, known: Mapping[str, Any]) -> str:
+    """Return the target of a table of images. If there is only one other column, it needs no usual name."""
+    others = [name for name in table.columns if name != images]
+    if len(others) == 1 and options.target_column is None and "name" not in known.get("target", {}):
+        return others[0]
+    if (name := targets.find_target_column(table, options, known)) == images:
+        raise UnreadableFile(
+            f"the target column {name} has the paths of the images. Name another with --target-column."
+        )
+    return name
 
 
 def _load_tokenizer(options: FileOptions) -> Any:
