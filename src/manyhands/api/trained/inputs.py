@@ -277,7 +277,8 @@ class SampleReader:
         from manyhands.tasks.data.user_files import image_paths
 
         known = self._description
-        column = place = None  # the first block settles them
+        column: str | None = None
+        place: image_paths.ImagePlace | None = None  # the first block settles both
         for table in self._iter_tables(as_list(known.get("image_column")), known):
             column = column or image_paths.find_image_column(table, self._options, known)
             assert column is not None

@@ -104,8 +104,9 @@ class TrainedModel(nn.Module):
 
         ``source`` is the path of a file or folder, a data frame, or a list of rows, texts, records or paths of images.
         An answer has a ``prediction``: a class name with its ``probability``, a number in the target's own unit, or a
-        continuation of at most ``max_tokens`` tokens. An image's answer also has its ``file``. For a sample that cannot
-        be read, the prediction is None and ``error`` has the reason. If none can be read, `BadInput` is raised.
+        continuation of at most ``max_tokens`` tokens. An image's answer also has its ``file``, or the cell of a table
+        that names it. For a sample that cannot be read, the prediction is None and ``error`` has the reason. If none
+        can be read, `BadInput` is raised.
 
         strict         raise `BadInput` for such a sample, and for any difference, before anything is computed
         copy           columns whose cells are added to the answers as text

@@ -52,6 +52,8 @@ def _names_images(cells: Cells, *, may_repeat: bool) -> bool:
 
 
 def _reads_text(options: FileOptions) -> bool:
+    if options.text_column is not None:
+        return True
     spec = None if options.pretrained is None else parse_pretrained(options.pretrained)
     return spec is not None and spec.library == "hf" and ModelFiles(spec, spec.name).has_tokenizer()
 
@@ -110,8 +112,9 @@ class ImagePlace(NamedTuple):
     def locate(self, cell: str) -> str:
         """Return the file that a cell names, existing or not. An identifier gets the suffix that its image has."""
         file = str(self.folder.joinpath(*_split_cell(cell)[self.skipped :]))
-        completed = () if is_image_path(cell) or not cell else (file + suffix for suffix in IMAGE_SUFFIXES)
-        return next(filter(os.path.isfile, completed), file)
+        if is_image_path(cell) or not cell:
+            return file
+        return next(filter(os.path.isfile, (file + suffix for suffix in IMAGE_SUFFIXES)), file)
 
     def has_any(self, cells: Iterable[str]) -> bool:
         """Return whether some of the files are here."""
