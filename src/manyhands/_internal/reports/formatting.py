@@ -1,6 +1,8 @@
 """Format numbers for tables, sentences and charts."""
 
 import math
+import statistics
+from collections.abc import Callable, Iterable
 
 #: Marks a missing value in a table.
 MISSING_VALUE = "–"
@@ -24,6 +26,29 @@ def format_number(value: float, digits: int = 4) -> str:
     else:
         shown = f"{value:,.{digits}g}" if value else "0"
     return shown.replace("-", "−")
+
+
+def choose_column_format(
+    values: Iterable[float | None], deviations: Iterable[float | None] = (), digits: int = 4
+) -> Callable[[float | None], str]:
+    """Return a function that gives a column's values and their deviations the same number of decimals.
+
+    A typical value gets ``digits`` significant digits, the smallest two, and a typical deviation one. If that makes
+    the numbers too long, all get a power of ten.
+
+    >>> list(map(choose_column_format([0.5, 0.12345, 12]), [0.5, -12, None]))
+    ['0.5000', '−12.0000', '–']
+    >>> choose_column_format([3, 4.5])(3), choose_column_format([3e-12, 1])(1)
+    ('3.0', '1.000e+00')
+    """
+    sizes, spreads = ([abs(x) for x in own if x and math.isfinite(x)] for own in (values, deviations))
+    needs = [(statistics.median_low(sizes), digits), (min(sizes), 2)] if sizes else []
+    needs += [(statistics.median_low(spreads), 1)] if spreads else []
+    decimals = max([0, *(count - 1 - math.floor(math.log10(size)) for size, count in needs)])
+    while decimals and all(math.isclose(round(x, decimals - 1), x, rel_tol=1e-12) for x in (*sizes, *spreads)):
+        decimals -= 1
+    template = f",.{decimals}f" if decimals <= 8 and max(sizes, default=0) < 1e12 else f".{digits - 1}e"
+    return lambda x: MISSING_VALUE if x is None else "−" * (x < 0) + format(abs(x), template)
 
 
 def format_optional(value: object, template: str = "{}") -> str:

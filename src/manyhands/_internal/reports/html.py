@@ -42,6 +42,7 @@ class PageFrame:
     title: str
     subtitle: str
     footer: str = ""
+    reload_s: int = 0  # the browser loads the page again after this time, unless it is 0
 
 
 @dataclass(frozen=True)

@@ -118,7 +118,7 @@ COMMAND_GROUPS = {
         Command(
             "watch",
             watch,
-            "show a running or finished run: loss, time left, each worker, and the bottleneck",
+            "show a running or finished run or sweep: metrics, time left, and each worker or trial",
             "runs/first",
         ),
         Command("attach", attach, "follow a run that was started with --detach, and fetch its results", "runs/first"),
@@ -174,7 +174,7 @@ COMMAND_GROUPS = {
             "cnn",
         ),
         Command("study", study, "compare plans in a report; by default: how much faster than PyTorch, and how"),
-        Command("report", report, "write the report of a study again", "runs/study"),
+        Command("report", report, "write the report of a study or a sweep again", "runs/study"),
     ),
     "diagnose": (
         Command(

@@ -32,7 +32,7 @@ _ROUTINE_EVENTS = {"epoch": "evaluation", "record": "evaluation", "evaluated": "
 }
 _STATE_STYLES = {"failed": "bold red", "silent": "bold red", "interrupted": "bold yellow"}
 _CAUSE_STYLES = {"none": "green", "unknown": ""} | dict.fromkeys(("failed", "silent", "stalled", "nonfinite"), "red")
-_TO_ASCII = str.maketrans({"µ": "u", MISSING_VALUE: "-", "…": "~", "━": "#", "─": "."})
+_TO_ASCII = str.maketrans({"µ": "u", MISSING_VALUE: "-", "…": "~", "━": "#", "─": ".", "−": "-"})
 
 
 class ScreenLine(NamedTuple):
@@ -46,7 +46,7 @@ def format_screen(
     run: RunSnapshot, diagnosis: RunDiagnosis, *, width: int, height: int | None = None, is_ascii: bool = False
 ) -> list[ScreenLine]:
     """Return the view of a run. To fit ``height``, it gives up the curve first, then events, then ordinary workers."""
-    sentence = textwrap.wrap(_clean(diagnosis.text), width)
+    sentence = textwrap.wrap(clean(diagnosis.text), width)
     top = [
         *(ScreenLine(text, _STATE_STYLES.get(run.state, "bold")) for text in textwrap.wrap(_format_title(run), width)),
         *map(ScreenLine, _format_progress(run, width)),
@@ -60,8 +60,13 @@ def format_screen(
     shown = recent[len(recent) - int(max(min(len(recent), room - 1), 0)) :]
     events = [ScreenLine(), *(ScreenLine(_format_event(event), "dim") for event in shown)] if shown else []
     curve = _format_curve(run, width, room - len(events), is_ascii=is_ascii)
-    lines = [line._replace(text=_truncate(line.text, width)) for line in (*top, *workers, *curve, *events)]
-    return [line._replace(text=line.text.translate(_TO_ASCII)) for line in lines] if is_ascii else lines
+    return fit_lines([*top, *workers, *curve, *events], width, is_ascii=is_ascii)
+
+
+def fit_lines(lines: Sequence[ScreenLine], width: int, *, is_ascii: bool) -> list[ScreenLine]:
+    """Shorten lines to the terminal's width, and replace the signs that it lacks."""
+    lines = [line._replace(text=truncate(line.text, width)) for line in lines]
+    return [line._replace(text=line.text.translate(_TO_ASCII)) if is_ascii else line for line in lines]
 
 
 def _format_title(run: RunSnapshot) -> str:
@@ -70,22 +75,25 @@ def _format_title(run: RunSnapshot) -> str:
         hosts = len(set(run.attempt.hosts))
         on_hosts = f" on {hosts} hosts" if hosts > 1 else ""
         title += f", {format_count(len(run.workers), 'worker')}{on_hosts}, {run.attempt.strategy}"
-    return _clean(title)
+    return clean(title)
 
 
 def _format_progress(run: RunSnapshot, width: int) -> list[str]:
     parts = [f"step {run.step:,}" + (f" of {run.total_steps:,}" if run.total_steps else "")]
     has_result = run.state in ENDED_STATES and any(x.get("step") == run.step and "test_loss" in x for x in run.events)
     if run.losses.points and not has_result:
-        parts.append(f"{_clean(run.losses.name)} {run.losses.points[-1][1]:.4g}")
+        parts.append(f"{clean(run.losses.name)} {run.losses.points[-1][1]:.4g}")
     if run.left_s is not None:
         parts.append(f"{format_duration(run.left_s)} left")
     elif run.elapsed_s is not None and run.workers:
         parts.append(f"{format_duration(run.elapsed_s)} taken")
-    text = ", ".join(parts)
-    if run.total_steps and (length := min(width - len(text) - 2, 20)) >= 5:
-        done = min(length * run.step // run.total_steps, length)
-        return [f"{'━' * done:─<{length}}  {text}"]
+    return format_bar(", ".join(parts), run.step, run.total_steps, width)
+
+
+def format_bar(text: str, done: int, total: int | None, width: int) -> list[str]:
+    """Return a progress bar with a text beside it, or only the text if there is no room."""
+    if total and (length := min(width - len(text) - 2, 20)) >= 5:
+        return [f"{'━' * min(length * done // total, length):─<{length}}  {text}"]
     return textwrap.wrap(text, width)
 
 
@@ -94,7 +102,7 @@ def _format_workers(run: RunSnapshot, diagnosis: RunDiagnosis, width: int, room:
         return []
     remark = "ms a step, " + ("over all steps" if run.state in ENDED_STATES else "recently")
     if not run.attempt.separates_wait and len(run.workers) > 1:
-        remark += f"; on {_clean(run.attempt.transport)}, wait is inferred by comparing the workers"
+        remark += f"; on {clean(run.attempt.transport)}, wait is inferred by comparing the workers"
     remarks = textwrap.wrap(remark, width)
     rows = list(run.workers)
     if len(rows) > (fitting := room - 2 - len(remarks)):
@@ -128,7 +136,7 @@ def _format_cells(row: WorkerRow) -> dict[str, str]:
     }
     return {
         "worker": str(row.rank),
-        "host": _truncate(_clean(row.host), 24),
+        "host": truncate(clean(row.host), 24),
         "step": format_optional(row.step, "{:,}"),
         **phases,
         "memory": format_bytes(row.memory_B),
@@ -145,7 +153,7 @@ def _format_curve(run: RunSnapshot, width: int, room: float, *, is_ascii: bool) 
     if (height := int(min(room - 3 - has_marks, MAX_PLOT_HEIGHT))) < MIN_PLOT_HEIGHT:
         return []
     plot = plot_curve(run.losses.points, width=width, height=height, is_ascii=is_ascii)
-    title = _clean(run.losses.name) + ", smoothed" + " (! marks NaN or infinity)" * has_marks
+    title = clean(run.losses.name) + ", smoothed" + " (! marks NaN or infinity)" * has_marks
     return [ScreenLine(), ScreenLine(title, "bold"), *(ScreenLine(text, "cyan") for text in plot)] if plot else []
 
 
@@ -162,7 +170,7 @@ def _format_event(event: Mapping[str, Any]) -> str:
     clock = time.strftime("%H:%M:%S  ", time.localtime(time_s)) if is_number(time_s) and 0 <= time_s < 2**32 else ""
     name = _ROUTINE_EVENTS.get(kind, kind).replace("_", " ")
     details = ", ".join(_iter_details(event))
-    return _clean(f"{clock}{name}{f' at step {step:,}' if is_number(step) else ''}{f': {details}' * bool(details)}")
+    return clean(f"{clock}{name}{f' at step {step:,}' if is_number(step) else ''}{f': {details}' * bool(details)}")
 
 
 def _iter_details(event: Mapping[str, Any]) -> Iterator[str]:
@@ -176,12 +184,13 @@ def _iter_details(event: Mapping[str, Any]) -> Iterator[str]:
         yield text if key in ("reason", "message", "error", "why") else f"{key.replace('_', ' ')} {text}"
 
 
-def _clean(text: str) -> str:
+def clean(text: str) -> str:
     """Make a text from the folder safe to print in one line."""
     return escape_controls(text).replace("\n", " ").replace("\t", " ")
 
 
-def _truncate(text: str, width: int) -> str:
+def truncate(text: str, width: int) -> str:
+    """Shorten a text that is longer than ``width``."""
     return text if len(text) <= width else f"{text[: width - 1]}…"
 
 

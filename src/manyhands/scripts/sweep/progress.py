@@ -1,9 +1,15 @@
-"""Shows a sweep's progress on standard error: a line for each result, and on a terminal a bar below them."""
+"""Shows a sweep's progress on standard error: a line for each result, and on a terminal a bar below them.
+
+It also shows other commands that the sweep runs, and starts the process that keeps ``report.html`` up to date.
+"""
 
 import contextlib
 import logging
-import math
+import os
+import subprocess
 import sys
+import time
+from collections.abc import Sequence
 from datetime import timedelta
 
 from rich.console import Console
@@ -14,6 +20,7 @@ from manyhands._internal.reports.progress_bar import ProgressBar
 from manyhands.errors import escape_controls
 from manyhands.scripts.sweep.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweep.metrics import parse_metrics
+from manyhands.scripts.sweep.presence import CommandPresence, estimate_left_s
 from manyhands.scripts.sweep.publication import TrialOutputs
 from manyhands.scripts.sweep.results import explain_failure
 from manyhands.scripts.sweep.runner import TrialQueue
@@ -21,6 +28,10 @@ from manyhands.scripts.sweep.settings import format_settings, name_trial
 from manyhands.scripts.sweep.sweep import ScriptSweep
 
 log = logging.getLogger(__name__)
+
+#: A sweep that ends sooner gets only its final page.
+FIRST_PAGE_AFTER_S = 10.0
+PAGE_EXIT_TIMEOUT_S = 2.0
 
 
 class SweepProgress(TrialQueue):
@@ -38,6 +49,9 @@ class SweepProgress(TrialQueue):
         self._metrics = parse_metrics(sweep.metrics)
         self._ended = self._failed = 0
         self._total_s = 0.0
+        self._presence = CommandPresence(folder)
+        self._page_at = time.monotonic() + FIRST_PAGE_AFTER_S
+        self._page_writer: subprocess.Popen[bytes] | None = None
         console = Console(stderr=True)
         columns = MofNCompleteColumn(), TimeElapsedColumn()
         # Refreshing by itself would take a thread.
@@ -46,10 +60,18 @@ class SweepProgress(TrialQueue):
         )
 
     def __enter__(self) -> SweepProgress:
+        self._presence.begin()
         self._bar.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error: type[BaseException] | None, *_: object) -> None:
+        self._presence.end()
+        # After an error no report may follow, so the writer stays to end the page's reloading, as after a kill.
+        if (writer := self._page_writer) is not None and error is None:
+            with writer, contextlib.ExitStack() as stack, contextlib.suppress(subprocess.TimeoutExpired):
+                stack.callback(writer.kill)
+                writer.terminate()
+                writer.wait(PAGE_EXIT_TIMEOUT_S)
         with contextlib.suppress(OSError):  # the terminal was closed
             self._bar.stop()
 
@@ -78,13 +100,30 @@ class SweepProgress(TrialQueue):
 
     def note_state(self, held: list[int], limit: int) -> None:
         """Redraw the bar."""
-        self.show(len(held))
+        self.show(len(held), held)
 
-    def show(self, running: int) -> None:
-        """Redraw the bar, with the number of trials that are ``running``."""
+    def show(self, running: int, held: Sequence[int] = ()) -> None:
+        """Redraw the bar, with the number of trials that are ``running``. Those are the ``held`` ones, if known."""
+        self._presence.note(running, held)
+        if self._page_writer is None and self._presence.is_held and time.monotonic() >= self._page_at:
+            self._start_page_writer()
         parts = [f"{running} running", *[f"{self._failed} failed"] * bool(self._failed)]
         if self._ended and running:
-            rounds = math.ceil((len(self.missing) - self._ended) / running)
-            parts.append(f"about {timedelta(seconds=round(rounds * self._total_s / self._ended))} left")
+            waiting = len(self.missing) - self._ended - running
+            left_s = estimate_left_s(self._total_s / self._ended, [None] * running, waiting)
+            parts.append(f"about {timedelta(seconds=round(left_s))} left")
         with contextlib.suppress(OSError):
             self._bar.show(completed=self._ended, description=", ".join(parts), refresh=True)
+
+    def _start_page_writer(self) -> None:
+        """Leave the page to another process, since its charts need NumPy, which starts threads."""
+        self._page_at += FIRST_PAGE_AFTER_S  # in case it cannot start
+        with contextlib.suppress(OSError):
+            self._page_writer = subprocess.Popen(
+                [sys.executable, "-P", "-m", f"{__package__}.live_page", self._folder.path],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                env=os.environ | {"OMP_NUM_THREADS": "1"},
+                start_new_session=True,
+            )

@@ -4,10 +4,12 @@ Two settings are compared only on the seeds or folds that both have. The best on
 and has failed nowhere unless all its rivals have failed there, too. If no setting does both, none is best.
 """
 
+import bisect
 import dataclasses
 import functools
 import math
 import statistics
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -43,9 +45,20 @@ class RankedSetting:
         """None for a single value."""
         return statistics.stdev(self.values.values()) if len(self.values) > 1 else None
 
+    def average(self, repetitions: frozenset[Repetition]) -> float:
+        """Return the mean of some of its values."""
+        return statistics.fmean(map(self.values.__getitem__, repetitions))
+
     def restrict_to(self, other: RankedSetting) -> RankedSetting:
         """Return a copy with the values of the repetitions that both have."""
         return dataclasses.replace(self, values={key: x for key, x in self.values.items() if key in other.values})
+
+
+def rank_value(sweep: ScriptSweep, value: float | None) -> float:
+    """Return a key by which better values of the objective come first, and missing ones last."""
+    if value is None or not math.isfinite(value):
+        return math.inf
+    return -value if sweep.is_maximized else value
 
 
 def estimate_difference(first: RankedSetting, second: RankedSetting) -> tuple[float, float] | None:
@@ -60,12 +73,18 @@ def estimate_difference(first: RankedSetting, second: RankedSetting) -> tuple[fl
 
 
 class SweepRanking:
-    """``settings`` are in the order of the rows, or with the best first if the sweep has an objective."""
+    """``settings`` are in the order of the rows, or with the best first if the sweep has an objective.
 
-    def __init__(self, sweep: ScriptSweep, names: Sequence[str], rows: Sequence[TrialRow]) -> None:
+    If all ``names`` are averaged over, their values are ranked instead, unless the trials are ``always_averaged``.
+    """
+
+    def __init__(
+        self, sweep: ScriptSweep, names: Sequence[str], rows: Sequence[TrialRow], *, always_averaged: bool = False
+    ) -> None:
         self._sweep = sweep
         self._sign = -1 if sweep.is_maximized else 1
-        compared = [name for name in names if name not in sweep.mean_over] or names
+        self._rank = functools.partial(rank_value, sweep)
+        compared = [name for name in names if name not in sweep.mean_over] or ([] if always_averaged else names)
         self._repeated = [name for name in names if name not in compared]
         self._repeats = " and ".join(f"{name}s" for name in self._repeated)
         groups: dict[tuple[str, ...], RankedSetting] = {}
@@ -74,7 +93,7 @@ class SweepRanking:
             self._add(row, groups.setdefault(tuple(settings.values()), RankedSetting(settings)))
         self.settings = list(groups.values())
         if sweep.objective:
-            self.settings.sort(key=lambda x: (not x.values, bool(x.diverged), bool(x.failed), self.rank(x.mean)))
+            self.settings.sort(key=lambda x: (not x.values, bool(x.diverged), bool(x.failed), self._rank(x.mean)))
         self._rivals = [x for x in self.settings if x.values]
         self._leaders: list[RankedSetting] = []
         self._obstacle = f"none has a finite {sweep.objective}"
@@ -104,16 +123,46 @@ class SweepRanking:
         self.settings = [*leaders, *(x for x in self.settings if x not in leaders)]
         self._leaders = [x.restrict_to(other) for x, other in zip(leaders, reversed(leaders), strict=True)]
 
-    def rank(self, value: float | None) -> float:
-        """Return a key by which better values of the objective come first, and missing ones last."""
-        return self._sign * value if value is not None and math.isfinite(value) else math.inf
+    def compute_ranks(self) -> dict[RankedSetting, float] | None:
+        """Return the rank of each setting; None if one has not run, or two have no repetition in common.
+
+        A rank is 1, plus 1 for each setting that is better on the repetitions of both, plus a half for each tie. The
+        settings that have failed where a rival has not, or have no value, share the last ranks.
+        """
+        if not self._rivals or not all(x.values or x.failed for x in self.settings):
+            return None
+        groups: dict[frozenset[Repetition], list[RankedSetting]] = defaultdict(list)
+        for setting in self._list_sound():
+            groups[frozenset(setting.values)].append(setting)
+        ranks = {x: 0.5 for group in groups.values() for x in group}  # each also ties with itself
+        for own, group in groups.items():
+            for others, rivals in groups.items():
+                if not (common := own & others):
+                    return None
+                means = sorted(self._rank(x.average(common)) for x in rivals)
+                for setting in group:
+                    mean = self._rank(setting.average(common))
+                    ranks[setting] += (bisect.bisect_left(means, mean) + bisect.bisect_right(means, mean)) / 2
+        return dict.fromkeys(self.settings, (len(ranks) + 1 + len(self.settings)) / 2) | ranks
+
+    def _list_sound(self) -> list[RankedSetting]:
+        """Return the settings with values that have failed only where all such have."""
+        excused = set.intersection(*(x.failed for x in self._rivals))
+        return [x for x in self._rivals if x.failed <= excused]
+
+    def list_winners(self) -> list[RankedSetting]:
+        """Return the best setting, and those that tie with it."""
+        if not self._leaders:
+            return []
+        return [x for x in self._list_sound() if not (x.diverged or self._beats(self.settings[0], x))]
 
     def _beats(self, one: RankedSetting, other: RankedSetting) -> bool:
         """Return whether a setting is better on common repetitions. A NaN is worse there than any number."""
         has_diverged, other_has = bool(one.diverged & other.values.keys()), bool(other.diverged & one.values.keys())
         if has_diverged != other_has:
             return other_has
-        return self.rank(one.restrict_to(other).mean) < self.rank(other.restrict_to(one).mean)
+        common = frozenset(one.values.keys() & other.values.keys())
+        return bool(common) and self._rank(one.average(common)) < self._rank(other.average(common))
 
     def _choose(self, leader: RankedSetting, challenger: RankedSetting) -> RankedSetting:
         return challenger if self._beats(challenger, leader) else leader
@@ -138,7 +187,8 @@ class SweepRanking:
         return first + f" and {len(repetitions) - 1:,} more" * (len(repetitions) > 1)
 
     @property
-    def _are_apart(self) -> bool | None:
+    def are_apart(self) -> bool | None:
+        """Whether the seeds tell the first two settings apart; None if they allow no test."""
         return None if self._interval is None else not self._interval[0] <= 0 <= self._interval[1]
 
     def as_dict(self) -> dict[str, Any] | None:
@@ -150,21 +200,24 @@ class SweepRanking:
         )
         goal = {"metric": self._sweep.objective, "goal": "maximize" if self._sweep.is_maximized else "minimize"}
         runner_up = {"runner_up": second[0] if second else None, "difference": self._interval}
-        return {**goal, **best, **runner_up, "is_significant": self._are_apart}
+        return {**goal, **best, **runner_up, "is_significant": self.are_apart}
 
-    def explain(self) -> list[str]:
+    def explain(self, *, is_final: bool = True) -> list[str]:
         """Return the best setting, the runner-up and the verdict as sentences, or why there are none."""
         if not self._sweep.objective:
             return []
-        lines = self._compare_leaders() if self._leaders else [f"No setting is best, since {self._obstacle}."]
+        if self._leaders:
+            lines = self._compare_leaders("Best" if is_final else "Leader so far")
+        else:
+            lines = [f"No setting {'is best' if is_final else 'leads so far'}, since {self._obstacle}."]
         if outdated := [row for x in self.settings for row in x.rows if row.change is not None]:
             are_used = outdated[0].is_comparable
             lines.append("All these trials are outdated." if are_used else "Outdated trials are left out of this.")
         return lines
 
-    def _compare_leaders(self) -> list[str]:
+    def _compare_leaders(self, first: str) -> list[str]:
         lines = [
-            f"{title}: {self._describe(x)}." for title, x in zip(("Best", "Runner-up"), self._leaders, strict=False)
+            f"{title}: {self._describe(x)}." for title, x in zip((first, "Runner-up"), self._leaders, strict=False)
         ]
         if len(self._leaders) == 1:
             return lines + ["No other setting has a finite mean."] * (len(self.settings) > 1)
@@ -173,7 +226,7 @@ class SweepRanking:
         elif self._interval is not None:
             low, high = sorted(-self._sign * x for x in self._interval)
             lead = f"the lead lies between {format_number(low, 2)} and {format_number(high, 2)} with 95 % confidence"
-            lines.append(f"The {self._repeats} {'tell' if self._are_apart else 'cannot tell'} them apart: {lead}.")
+            lines.append(f"The {self._repeats} {'tell' if self.are_apart else 'cannot tell'} them apart: {lead}.")
         elif set(self._leaders[0].settings) - set(self._sweep.mean_over):
             lines.append("A single trial cannot show whether that lead is chance. Repeat each with several seeds.")
         if any(len(x.values) < len(x.rows) for x in self._leaders):

@@ -1,5 +1,6 @@
 """Reads all trials of a sweep's folder into rows, and writes them as ``results.csv`` and ``results.json``."""
 
+import contextlib
 import dataclasses
 import json
 import math
@@ -19,7 +20,7 @@ from manyhands.scripts.sweep.folder import OUTPUT_FILE, SweepFolder, TrialRecord
 from manyhands.scripts.sweep.inputs import CodeVersion
 from manyhands.scripts.sweep.metrics import TrialMetric, parse_metrics
 from manyhands.scripts.sweep.readings import MetricReading, iter_lines_backward
-from manyhands.scripts.sweep.settings import name_trial
+from manyhands.scripts.sweep.settings import Settings, name_trial
 from manyhands.scripts.sweep.summary import SweepSummary, to_number
 from manyhands.scripts.sweep.sweep import ScriptSweep
 
@@ -55,36 +56,50 @@ class TrialRow:
         return self.is_comparable and self.record.status == "done"
 
 
-class SweepResults:
-    """The trials that the command asks for, and those that earlier commands have left in the folder."""
+class TrialReader:
+    """Reads each trial that has ended once, so that a view of a running sweep only pays for the new ones."""
 
-    def __init__(self, sweep: ScriptSweep, folder: SweepFolder) -> None:
+    def __init__(self, sweep: ScriptSweep) -> None:
         self._sweep = sweep
-        self._folder = folder
-        self._version = CodeVersion(sweep)
         self.metrics = parse_metrics(sweep.metrics)
+        #: The folder of each trial, by its name.
+        self.places: dict[str, str] = {}
+        self._inodes: dict[str, int] = {}
+        self._forget()
+
+    def _forget(self) -> None:
+        self._version = CodeVersion(self._sweep)
+        self._rows: dict[str, TrialRow] = {}
         #: For each metric that a trial has, the first line or file that it was read from.
         self.sources: dict[str, str] = {}
         #: The files other than code that the first trial has read.
         self.first_inputs: list[str] = []
         self._outdated_inputs: dict[str, str] = {}
-        self._has_several_versions = False
-        self.rows = [self._read(dataclasses.replace(folder.get_record(x), settings=x)) for x in sweep.grid]
-        self.is_complete = all(row.record.status == "done" for row in self.rows)
-        others = sorted(set(os.listdir(folder.trials)) - {row.name for row in self.rows})
-        records = ((name, read_record(folder.trials / name)) for name in others)
-        self.rows += [self._read(x) for name, x in records if x is not None and name == name_trial(x.settings)]
-        self.names = list(dict.fromkeys(name for row in self.rows for name in row.record.settings))
-        for row in self.rows:
-            row.record = dataclasses.replace(
-                row.record, settings={x: row.record.settings.get(x, "") for x in self.names}
-            )
-            row.is_comparable = row.change is None or not self._has_several_versions
-        if len(self.rows) > sweep.grid.size:
-            self.rows = self.sort_by_settings()
+        self.has_several_versions = False
 
-    def _read(self, record: TrialRecord) -> TrialRow:
-        trial = self._folder.trials / name_trial(record.settings)
+    def scan(self, *folders: Path) -> bool:
+        """List the trials in some folders, of which the last counts. Return whether they are others than before."""
+        earlier, self._inodes = self._inodes, {}
+        self.places = {}
+        for folder in folders:
+            with contextlib.suppress(FileNotFoundError), os.scandir(folder) as entries:
+                for entry in entries:
+                    self.places[entry.name] = entry.path
+                    self._inodes[entry.name] = entry.inode()
+        if not earlier.items() <= self._inodes.items():  # a trial runs again
+            self._forget()
+        return earlier != self._inodes
+
+    def read(self, name: str) -> TrialRow | None:
+        """Return a trial of the last scan; None if it has no result."""
+        if name not in self._rows and name in self.places and (record := read_record(trial := Path(self.places[name]))):
+            row = self._read(trial, record)
+            if not trial.exists():  # it was moved meanwhile
+                return None
+            self._rows[name] = row
+        return self._rows.get(name)
+
+    def _read(self, trial: Path, record: TrialRecord) -> TrialRow:
         reason = explain_failure(record, trial) if record.status == "failed" else record.reason
         row = TrialRow(trial.name, dataclasses.replace(record, reason=reason, inputs={}), {})
         readings = {x.name: x.read(trial, record.settings) if record.status == "done" else None for x in self.metrics}
@@ -92,19 +107,19 @@ class SweepResults:
             row.change = self._version.find_change(record)
             known, inputs = self._outdated_inputs, {"": record.checksum.partition("-")[0], **record.inputs}
             if row.change is None or any(known.setdefault(name, x) != x for name, x in inputs.items()):
-                self._has_several_versions = True
+                self.has_several_versions = True
             self.first_inputs = self.first_inputs or [x for x in record.inputs if not x.endswith((".py", ".sh"))]
         for objective in (x for x in self.metrics if x.name == self._sweep.objective and readings[x.name]):
-            readings |= self._read_best(row, objective)
+            readings |= self._read_best(trial, row, objective)
         for name, reading in readings.items():
             row.values[name] = None if reading is None else reading.value
             if reading is not None:
                 self.sources.setdefault(name, reading.source)
         return row
 
-    def _read_best(self, row: TrialRow, objective: TrialMetric) -> dict[str, MetricReading | None]:
+    def _read_best(self, trial: Path, row: TrialRow, objective: TrialMetric) -> dict[str, MetricReading | None]:
         """Note a trial's best epoch. Return the readings at that, if the user has asked for them."""
-        trial, settings = self._folder.trials / row.name, row.record.settings
+        settings = row.record.settings
         course = objective.read_course(trial, settings)
         finite = [x for x in course.points if math.isfinite(x.value)]
         best = (max if self._sweep.is_maximized else min)(finite, key=lambda x: x.value, default=None)
@@ -125,6 +140,42 @@ class SweepResults:
                     row.remarks += (f"{metric.name} has a single value, which need not be that of the best epoch.",)
         return readings
 
+
+class SweepResults:
+    """The trials that the command asks for, and those that earlier commands have left in the folder.
+
+    A ``reader`` that is passed in has scanned the folder.
+    """
+
+    def __init__(self, sweep: ScriptSweep, folder: SweepFolder, reader: TrialReader | None = None) -> None:
+        self._sweep = sweep
+        self._folder = folder
+        if reader is None:
+            (reader := TrialReader(sweep)).scan(folder.trials)
+        self.reader = reader
+        self.metrics = reader.metrics
+        found = list(map(self._read, sweep.grid))
+        self.is_complete = all(row.record.status == "done" for _, row in found)
+        others = filter(None, map(reader.read, sorted(reader.places.keys() - {row.name for _, row in found})))
+        found += [(row.record.settings, row) for row in others if row.name == name_trial(row.record.settings)]
+        self.names = list(dict.fromkeys(name for settings, _ in found for name in settings))
+        self.rows = [self._align(settings, row) for settings, row in found]
+        if len(self.rows) > sweep.grid.size:
+            self.rows = self.sort_by_settings()
+
+    def _read(self, settings: Settings) -> tuple[Settings, TrialRow]:
+        if (row := self.reader.read(name := name_trial(settings))) is None:
+            values = dict.fromkeys(metric.name for metric in self.metrics)
+            row = TrialRow(name, TrialRecord(settings=settings, status="missing"), values)
+        return settings, row
+
+    def _align(self, settings: Settings, row: TrialRow) -> TrialRow:
+        """Return a row with a value for each of the `names`, in their order."""
+        row.is_comparable = row.change is None or not self.reader.has_several_versions
+        if list(row.record.settings.items()) == (aligned := [(x, settings.get(x, "")) for x in self.names]):
+            return row
+        return dataclasses.replace(row, record=dataclasses.replace(row.record, settings=dict(aligned)))
+
     def sort_by_settings(self) -> list[TrialRow]:
         """Return the rows with numbers in rising order, and other values in the order in which they were given."""
         ranks: dict[str, dict[str, int]] = {}
@@ -135,8 +186,8 @@ class SweepResults:
             ranks[name] = {value: rank for rank, value in enumerate(values)}
         return sorted(self.rows, key=lambda row: [ranks[name][x] for name, x in row.record.settings.items()])
 
-    def write(self, summary: SweepSummary | None, best: Mapping[str, Any] | None, verdict: Sequence[str]) -> None:
-        """Write ``results.csv``, ``results.json`` and, if there are means, ``summary.csv``."""
+    def write(self, summary: SweepSummary | None, verdict: Mapping[str, Any]) -> None:
+        """Write ``results.csv``, ``results.json`` with the keys of the ``verdict``, and any ``summary.csv``."""
         path, metrics, objective = self._folder.path, [x.name for x in self.metrics], self._sweep.objective
         extra = [f"best_{objective}", "best_at"] * bool(objective)
         head = _make_distinct(["trial", *self.names], {"metric": [*metrics, *extra], "trial": _FIELDS})
@@ -144,14 +195,17 @@ class SweepResults:
             table.write(format_csv(head, ()))
             for row in self.rows:
                 peak = ([row.best.value, row.best.position] if row.best else [None, None]) * bool(objective)
-                cells = [row.name, *map(_unquote, row.record.settings.values()), *row.values.values(), *peak]
+                cells = [row.name, *map(restore_negative, row.record.settings.values()), *row.values.values(), *peak]
                 table.write(format_csv([*cells, *(vars(row.record)[name] for name in _FIELDS)], ()))
         with files.open_atomic(path / "results.json") as document:
             document.write(f'{{"command": {json.dumps(self._sweep.words)}, "folder": {json.dumps(str(path))}')
-            document.write(
-                f',\n"best": {format_json(best) if best else "null"},\n"verdict": {json.dumps(verdict)}'
-                * bool(objective)
-            )
+            for key, value in verdict.items():
+                if isinstance(value, list) and all(isinstance(x, dict) for x in value):
+                    _write_list(document, key, value)
+                else:
+                    document.write(
+                        f',\n"{key}": {format_json(value) if isinstance(value, dict) else json.dumps(value)}'
+                    )
             _write_list(document, "trials", map(_describe, self.rows))
             _write_list(document, "summary", summary.iter_rows() if summary else ())
             document.write("}\n")
@@ -160,7 +214,7 @@ class SweepResults:
             parts = [f"{column}_{part}" for column in summary.columns for part in ("mean", "std", "count")]
             rows = (
                 [
-                    *map(_unquote, x["settings"].values()),
+                    *map(restore_negative, x["settings"].values()),
                     x["trials"],
                     *(n for own in x["values"].values() for n in own.values()),
                 ]
@@ -194,6 +248,6 @@ def _write_list(file: TextIO, key: str, rows: Iterable[Mapping[str, Any]]) -> No
     file.write("\n]")
 
 
-def _unquote(text: str) -> str | float:
+def restore_negative(text: str) -> str | float:
     """Return a negative number as such, since CSV would guard its text as a formula."""
     return json.loads(text) if re.fullmatch(r"-(0|[1-9][0-9]{0,18})(\.[0-9]+)?([eE][-+]?[0-9]+)?", text) else text

@@ -3,12 +3,13 @@
 import math
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 from manyhands._internal.reports.document import Chart, Point, Series
-from manyhands._internal.reports.formatting import MISSING_VALUE, format_number
+from manyhands._internal.reports.formatting import MISSING_VALUE, choose_column_format
 from manyhands._internal.reports.table import Table
 from manyhands.scripts.sweep.curves import COUNT
 from manyhands.scripts.sweep.readings import MetricReading
@@ -48,12 +49,17 @@ class MetricMoments:
         """Return the values for JSON and CSV."""
         return {"mean": self.mean if self.count else None, "std": self.std, "count": self.count}
 
-    def format(self, done: int) -> str:
+    def format(self, done: int, format_value: Callable[[float], str]) -> str:
         """Format the mean and the spread, with their count if some of the ``done`` trials have no value."""
         if not self.count:
             return MISSING_VALUE
-        spread = "" if self.std is None else f" ± {format_number(self.std, 2)}"
-        return format_number(self.mean) + spread + f" (of {self.count})" * (self.count != done)
+        spread = "" if self.std is None or not math.isfinite(self.mean) else f" ± {format_value(self.std)}"
+        return format_value(self.mean) + spread + f" (of {self.count})" * (self.count != done)
+
+
+def choose_mean_format(column: Sequence[MetricMoments], digits: int = 4) -> Callable[[float], str]:
+    """Return the format for the means and deviations of one column."""
+    return choose_column_format((x.mean for x in column), (x.std for x in column), digits)
 
 
 @dataclass(slots=True)
@@ -88,10 +94,14 @@ class SweepSummary:
 
     def format_table(self, title: str, max_rows: int) -> Table:
         """Format the first groups."""
+        shown = dict(islice(self.groups.items(), max_rows))
+        *metrics, seconds = zip(*(group.moments for group in shown.values()), strict=True)
+        formats = [*map(choose_mean_format, metrics), choose_mean_format(seconds, 3)]
         body = []
-        for (key, group), _ in zip(self.groups.items(), range(max_rows), strict=False):
+        for key, group in shown.items():
             done = group.moments[-1].count
-            body.append([*key, f"{done} of {group.trials}", *(x.format(done) for x in group.moments)])
+            cells = (x.format(done, own) for x, own in zip(group.moments, formats, strict=True))
+            body.append([*key, f"{done} of {group.trials}", *cells])
         remarks = (f"summary.csv has all {len(self.groups):,} rows.",) * (len(self.groups) > max_rows)
         return Table([*self.names, "done", *self.columns], body, frozenset(range(len(self.names))), remarks, title)
 

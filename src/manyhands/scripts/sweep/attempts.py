@@ -1,0 +1,96 @@
+"""Reads the latest metrics of an attempt that is under way, whose files still lie in its workspace."""
+
+import contextlib
+import glob
+import itertools
+import os
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path, PurePath
+from typing import NamedTuple
+
+from manyhands.scripts.sweep.folder import OUTPUT_FILE
+from manyhands.scripts.sweep.metrics import TrialMetric
+from manyhands.scripts.sweep.readings import MetricReading, iter_file_readings, iter_lines_backward
+from manyhands.scripts.sweep.settings import Settings, fill_words
+from manyhands.scripts.workspace.written import FILES, ROOT
+
+#: For a script that names the epoch in a line without a metric.
+_EPOCH = TrialMetric("epoch", re.compile(r"""(?i)(?<!best )(?<!per )\bepoch[\s"':=\[#]*(\d+)"""))
+
+
+class LiveTrial(NamedTuple):
+    """A running trial. Of one on another host, only the name and the settings are known."""
+
+    name: str
+    settings: Settings
+    values: dict[str, float | None]
+    #: The epoch or step that it has reached.
+    axis: str = ""
+    position: float | None = None
+    elapsed_s: float | None = None
+    #: The time since its last output, and the last line of that.
+    silent_s: float | None = None
+    last_line: str = ""
+
+
+class AttemptTail:
+    """Follows one attempt, and searches only the output that is new. ``origin`` is the sweep's current folder."""
+
+    def __init__(self, attempt: Path, settings: Settings, metrics: Sequence[TrialMetric], origin: str) -> None:
+        self._attempt = attempt
+        self._settings = settings
+        self._metrics = metrics
+        self._origin = origin
+        self._size_B = 0
+        self._readings: dict[TrialMetric, MetricReading | None] = {}
+        self._last_line = ""
+
+    def read(self, now_s: float) -> LiveTrial:
+        """Return the present state. An attempt that is being built or collected keeps the last one."""
+        elapsed_s = silent_s = None
+        with contextlib.suppress(OSError):
+            began_s = (self._attempt / FILES).lstat().st_mtime  # the workspace makes that link last
+            elapsed_s = max(now_s - began_s, 0.0)
+            output = (self._attempt / OUTPUT_FILE).stat()
+            silent_s = max(now_s - output.st_mtime, 0.0)
+            self._read_output(output.st_size)
+            for metric in (x for x in self._metrics if x.file):
+                # A script that rewrites its file leaves it empty for a moment.
+                self._readings[metric] = next(self._iter_written(metric, began_s), self._readings.get(metric))
+        found = [self._readings.get(metric) for metric in self._metrics]
+        places = [(x.axis, x.position) for x in found if x and x.axis]
+        places += [("epoch", x.value)] if (x := self._readings.get(_EPOCH)) else []
+        axis, position = min(places, key=lambda place: place[0] != "epoch") if places else ("", None)
+        values = {metric.name: own.value if own else None for metric, own in zip(self._metrics, found, strict=True)}
+        return LiveTrial(
+            self._attempt.stem, self._settings, values, axis, position, elapsed_s, silent_s, self._last_line
+        )
+
+    def _read_output(self, size_B: int) -> None:
+        wanted = {x: x.pattern for x in (*self._metrics, _EPOCH) if x.pattern}
+        unread_B, self._size_B = size_B - self._size_B, size_B
+        for number, line in enumerate(iter_lines_backward(self._attempt / OUTPUT_FILE) if unread_B else ()):
+            self._last_line = self._last_line if number else line.strip()
+            for metric in [x for x, pattern in wanted.items() if pattern.search(line)]:
+                self._readings[metric] = metric.read(self._attempt)
+                del wanted[metric]
+            if (unread_B := unread_B - len(line) - 1) < 0 or not wanted:
+                break
+
+    def _iter_written(self, metric: TrialMetric, began_s: float) -> Iterator[MetricReading]:
+        """Yield the last value of each matching file, the newest first. The view also has copies of the user's."""
+        file = metric.file.replace("{trial}", self._attempt.stem)
+        parts = PurePath(*fill_words([file], {name: glob.escape(x) for name, x in self._settings.items()})).parts
+        fixed = list(itertools.takewhile(lambda part: not re.search(r"[*?\[]", part), parts[:-1]))
+        # What lies behind one of the project's links has the target's place in the view.
+        linked = self._attempt / ROOT / os.path.realpath(Path(self._origin, *fixed)).lstrip(os.sep)
+        written = {}
+        for top in self._attempt.joinpath(FILES, *fixed), linked:
+            for path in top.glob(os.path.join(*parts[len(fixed) :])):
+                if (modified_s := path.lstat().st_mtime) > began_s:
+                    written[os.path.join(*fixed, path.relative_to(top))] = modified_s, path
+        for name, (_, path) in sorted(written.items(), key=lambda item: item[1], reverse=True):
+            own, users = (next(iter_file_readings(x, metric.key, name), None) for x in (path, Path(self._origin, name)))
+            if own and own != (users and users._replace(place=own.place)):  # it may have added lines without a value
+                yield own
