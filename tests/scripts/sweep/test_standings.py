@@ -69,9 +69,9 @@ def test_ranks_never_contradict_the_verdict():
         ranking = judge({"only": models}).contests[0].ranking
         if ranks := ranking.compute_ranks():
             assert sum(ranks.values()) == 1 + 2 + 3 + 4
-            for winner in ranking.list_winners()[:1]:
+            if winners := ranking.list_winners():
                 judged += 1
-                assert ranks[winner] <= 2.5  # it loses to none, and a tie costs a half
+                assert ranks[ranking.settings[0]] == (1 + len(winners)) / 2  # it loses to none, and a tie costs a half
     assert judged > 30
 
 
@@ -129,7 +129,7 @@ def test_values_stay_text_in_each_format(tmp_path):
 
 
 @pytest.mark.usefixtures("no_page")
-@pytest.mark.parametrize(("per", "row"), [(["data"], "a.py,2.000 ± 1.414,6.000 ± 1.414"), ([], "a.py,2.000 ± 1.414")])
+@pytest.mark.parametrize(("per", "row"), [(["data"], "a.py,2.0 ± 1.4,6.0 ± 1.4"), ([], "a.py,2.0 ± 1.4")])
 def test_seeds_alone_give_their_mean_and_no_winner(tmp_path, per, row):
     outputs = [f"score {x}" for x in (1, 3, 5, 7)][: 4 if per else 2]
     sweep, folder = make_sweep(tmp_path, [*["data=x,y"] * bool(per), "seed=1,2"], outputs, per=per, **GOAL)

@@ -33,8 +33,8 @@ def choose_column_format(
 ) -> Callable[[float | None], str]:
     """Return a function that gives a column's values and their deviations the same number of decimals.
 
-    A typical value gets ``digits`` significant digits, the smallest two, and a typical deviation one. If that makes
-    the numbers too long, all get a power of ten.
+    A typical value gets ``digits`` significant digits, but a typical deviation one or two, and the smallest value at
+    least two. If that makes the numbers too long, all get a power of ten.
 
     >>> list(map(choose_column_format([0.5, 0.12345, 12]), [0.5, -12, None]))
     ['0.5000', '−12.0000', '–']
@@ -42,13 +42,20 @@ def choose_column_format(
     ('3.0', '1.000e+00')
     """
     sizes, spreads = ([abs(x) for x in own if x and math.isfinite(x)] for own in (values, deviations))
-    needs = [(statistics.median_low(sizes), digits), (min(sizes), 2)] if sizes else []
-    needs += [(statistics.median_low(spreads), 1)] if spreads else []
-    decimals = max([0, *(count - 1 - math.floor(math.log10(size)) for size, count in needs)])
+    decimals = digits - _count_places(statistics.median_low(sizes)) if sizes else 0
+    if spreads:
+        places = _count_places(statistics.median_low(spreads))
+        decimals = min(max(decimals, 1 - places), 2 - places)
+    decimals = max(decimals, 2 - _count_places(min(sizes, default=10)), 0)
     while decimals and all(math.isclose(round(x, decimals - 1), x, rel_tol=1e-12) for x in (*sizes, *spreads)):
         decimals -= 1
     template = f",.{decimals}f" if decimals <= 8 and max(sizes, default=0) < 1e12 else f".{digits - 1}e"
     return lambda x: MISSING_VALUE if x is None else "−" * (x < 0) + format(abs(x), template)
+
+
+def _count_places(size: float) -> int:
+    """Return the number of digits before the point, or minus that of the zeros after it."""
+    return math.floor(math.log10(size)) + 1
 
 
 def format_optional(value: object, template: str = "{}") -> str:

@@ -60,7 +60,7 @@ class AttemptTail:
                 self._readings[metric] = next(self._iter_written(metric, began_s), self._readings.get(metric))
         found = [self._readings.get(metric) for metric in self._metrics]
         places = [(x.axis, x.position) for x in found if x and x.axis]
-        places += [("epoch", x.value)] if (x := self._readings.get(_EPOCH)) else []
+        places += [("epoch", heading.value)] if (heading := self._readings.get(_EPOCH)) else []
         axis, position = min(places, key=lambda place: place[0] != "epoch") if places else ("", None)
         values = {metric.name: own.value if own else None for metric, own in zip(self._metrics, found, strict=True)}
         return LiveTrial(

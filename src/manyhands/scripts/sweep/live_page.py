@@ -17,7 +17,7 @@ from manyhands.scripts.sweep.live import SweepMonitor, SweepSnapshot
 from manyhands.scripts.sweep.report import PAGE_FILE, RELOAD_EVERY_S, SweepReport
 
 #: The largest share of one core that the page takes, after the first has been written.
-PAGE_LOAD = 0.03
+PAGE_LOAD = 0.05
 #: How long the command may take to end. After that, the one that is seen must be a new one.
 EXIT_TIMEOUT_S = 5.0
 
@@ -44,7 +44,8 @@ def follow_command(path: Path, descriptor: int) -> None:
         with contextlib.suppress(OSError, ManyhandsError):  # the disk may have room again later
             report = _build_report(monitor.read(time.time()))
             report.store_page(report.render_page())
-        pause_s = max(RELOAD_EVERY_S, (time.process_time() - began_s) / PAGE_LOAD)
+        busy_s = time.process_time() - began_s if pause_s else 0.0  # the first page also pays for the imports
+        pause_s = max(RELOAD_EVERY_S, busy_s / PAGE_LOAD)
     deadline = time.monotonic() + EXIT_TIMEOUT_S
     while (live := monitor.read(time.time())).state == "running" and time.monotonic() < deadline:
         time.sleep(0.2)

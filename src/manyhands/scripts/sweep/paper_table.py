@@ -63,12 +63,11 @@ class PaperTable:
         if not (sweep.per or standings.compared):  # the verdict is on single seeds, but a paper wants their mean
             ranking = SweepRanking(sweep, standings.names, contests[0].rows, always_averaged=True)
             contests = [contests[0]._replace(ranking=ranking)]
-        order = (
-            standings.mean_ranks or standings.contenders if sweep.per else map(identify, contests[0].ranking.settings)
-        )
-        self._contenders = list(order)
+        self._contenders = list(standings.mean_ranks or standings.contenders)
+        if not sweep.per:
+            self._contenders = list(map(identify, contests[0].ranking.settings))
         self._metrics = sorted((metric.name for metric in metrics), key=lambda name: name != sweep.objective)
-        #: The name of each contest, and the columns of each.
+        #: The name of each contest.
         self._groups = [self._name(contest) for contest in contests]
         columns = [self._make_column(contest, name) for contest in contests for name in self._metrics]
         self._head = [*self._names, *(self._title(group, name) for group in self._groups for name in self._metrics)]
@@ -126,11 +125,19 @@ class PaperTable:
             sentences.append("The sweep has not ended.")
         return " ".join(sentences)
 
-    def format_table(self, max_rows: int) -> Table:
-        """Format the first rows for the page."""
-        body = [[cell.format_plain() for cell in row] for row in self._body[:max_rows]]
+    def format_tables(self, max_rows: int) -> list[Table]:
+        """Format the first rows for the page, where each metric has its own table. The first has the mean ranks."""
+        first, span = len(self._names), len(self._metrics)
+        end = first + span * len(self._groups)
         remarks = (self._explain("*"), *[f"table.csv has all {len(self._body):,} rows."] * (len(self._body) > max_rows))
-        return Table(self._head, body, frozenset(range(len(self._names))), remarks)
+        tables = []
+        for index, metric in enumerate(self._metrics):
+            last = [] if index else list(range(end, len(self._head)))
+            columns = [*range(first), *range(first + index, end, span), *last]
+            head = [*self._names, *self._groups, *(self._head[column] for column in last)]
+            body = [[row[column].format_plain() for column in columns] for row in self._body[:max_rows]]
+            tables.append(Table(head, body, frozenset(range(first)), () if index else remarks, metric))
+        return tables
 
     def write(self, folder: Path) -> None:
         """Write ``table.md``, ``table.tex`` and ``table.csv``."""

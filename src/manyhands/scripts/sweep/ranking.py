@@ -207,7 +207,7 @@ class SweepRanking:
         if not self._sweep.objective:
             return []
         if self._leaders:
-            lines = self._compare_leaders("Best" if is_final else "Leader so far")
+            lines = self._compare_leaders(is_final=is_final)
         else:
             lines = [f"No setting {'is best' if is_final else 'leads so far'}, since {self._obstacle}."]
         if outdated := [row for x in self.settings for row in x.rows if row.change is not None]:
@@ -215,7 +215,8 @@ class SweepRanking:
             lines.append("All these trials are outdated." if are_used else "Outdated trials are left out of this.")
         return lines
 
-    def _compare_leaders(self, first: str) -> list[str]:
+    def _compare_leaders(self, *, is_final: bool) -> list[str]:
+        first = "Best" if is_final else "Leader so far"
         lines = [
             f"{title}: {self._describe(x)}." for title, x in zip((first, "Runner-up"), self._leaders, strict=False)
         ]
@@ -228,7 +229,8 @@ class SweepRanking:
             lead = f"the lead lies between {format_number(low, 2)} and {format_number(high, 2)} with 95 % confidence"
             lines.append(f"The {self._repeats} {'tell' if self.are_apart else 'cannot tell'} them apart: {lead}.")
         elif set(self._leaders[0].settings) - set(self._sweep.mean_over):
-            lines.append("A single trial cannot show whether that lead is chance. Repeat each with several seeds.")
+            advice = " Repeat each with several seeds." * is_final
+            lines.append(f"A single trial cannot show whether that lead is chance.{advice}")
         if any(len(x.values) < len(x.rows) for x in self._leaders):
             lines.append(f"Only the {self._repeats} at which both have a value are compared.")
         return lines

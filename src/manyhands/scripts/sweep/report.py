@@ -29,6 +29,8 @@ from manyhands.scripts.sweep.sweep import ScriptSweep
 MAX_TERMINAL_ROWS, MAX_PAGE_ROWS, MAX_FINDINGS = 50, 1000, 5
 #: The most trials of which a curve is the mean.
 MAX_CURVE_TRIALS = 20
+#: With more values of ``--per``, they share one chart.
+MAX_CONTEST_CHARTS = 8
 _PORT_IN_USE = re.compile(r"(?i)EADDRINUSE|address already in use")
 _DATA_SET = re.compile(r"(?i)(.*[_.-])?(data.?set|data|benchmark|corpus|task|env|horizon)([_.-]?(name|id|path|dir))?")
 PAGE_FILE = "report.html"
@@ -201,6 +203,7 @@ class SweepReport:
         kind = "best" if self._sweep.objective else "first"
         if (count := len(settings)) > MAX_CHART_SERIES and len(contests) > 1:
             settings = [(contest.settings, contest.ranking.settings[0]) for contest in contests]
+            settings = [(part, x) for part, x in settings if x.values]
             kind = "leading"
         curves = {
             format_settings({**part, **ranked.settings}): [
@@ -213,6 +216,12 @@ class SweepReport:
         choice = f"These are the {kind} {len(curves)} of {count:,} settings"
         choice += f", one for each {' and '.join(self._sweep.per)}." if kind == "leading" else "."
         return plot_curves(metric.name, curves, choice * (count > len(curves)))
+
+    def _plot_contests(self, column: int) -> Iterator[Chart]:
+        """Yield a chart for each contest, since on one scale the differences between those would hide all others."""
+        for contest in (x for x in self._standings.contests if x.ranking.settings[0].values):
+            chart = self._summarize(self._standings.compared, contest.rows).plot(column)
+            yield dataclasses.replace(chart, title=f"{chart.title}, for {format_settings(contest.settings)}")
 
     def store_page(self, text: str) -> None:
         """Replace ``report.html``."""
@@ -232,6 +241,8 @@ class SweepReport:
         charts = list(map(plotted.plot, columns)) if self._done else []
         if not has_means and len(self._rows) > MAX_PAGE_ROWS:
             charts = [dataclasses.replace(x, title=f"{x.title}, in the first {MAX_PAGE_ROWS:,} trials") for x in charts]
+        if self._standings.mean_ranks and found and len(self._standings.contests) <= MAX_CONTEST_CHARTS:
+            charts[:1] = self._plot_contests(columns[0])
         curves = list(filter(None, map(self._plot_curves, found)))
         trials, *summary = self._format_tables(MAX_PAGE_ROWS)
         command = CodeBlock(shlex.join(["-m"] * sweep.is_module + list(sweep.words)), "Each trial runs")
@@ -239,11 +250,11 @@ class SweepReport:
         answer: list[Element] = [Sentences(self._standings.conclude(), lead=True)] * bool(sweep.objective)
         findings = [*self._remarks, *self._list_findings()]
         running = [live.format_running(MAX_PAGE_ROWS)] if live and live.running else []
-        paper = [self._paper_table.format_table(MAX_PAGE_ROWS)] if self._paper_table and sweep.per else []
+        paper = self._paper_table.format_tables(MAX_PAGE_ROWS) if self._paper_table and sweep.per else []
         blocks = [
             Section("Summary", [*answer, Sentences(findings), command], "summary"),
             *[Section("Running", running, "running")] * bool(running),
-            *[Section(f"By {' and '.join(sweep.per)}", [*paper, Definitions(verdicts)], "per")] * bool(paper),
+            *[Section(f"By {' and '.join(sweep.per)}", [Definitions(verdicts), *paper], "per")] * bool(paper),
             *[Section("Means", summary, "means")] * bool(summary),
             *[Section("Plots", charts, "plots")] * bool(charts),
             *[Section("Curves", curves, "curves")] * bool(curves),
