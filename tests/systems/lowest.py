@@ -30,6 +30,7 @@ TESTS = {
     "tensorboard": "tests/training/test_metrics.py::test_tensorboard_is_not_written_at_every_step",
     "pyarrow": "tests/internal/reports/test_export.py tests/tasks/data/test_table_files.py",
     "psutil": "tests/scripts/sweep/test_command.py::test_youngest_trial_waits_when_memory_runs_out",
+    "pyyaml": "tests/scripts/sweep/test_configuration.py",
     "wandb": "tests/training/test_trackers.py",
     "mlflow-skinny": "tests/training/test_trackers.py",
     "hatchling": "",  # builds the package when it is installed

@@ -5,7 +5,7 @@ import dataclasses
 import os
 import shlex
 import shutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from manyhands._internal.host import cpus
@@ -16,7 +16,7 @@ from manyhands.cli.hosts.attach import leave_on_signals, take_over
 from manyhands.cli.hosts.job import build_sweep_job, read_variables
 from manyhands.cli.hosts.launch import warn_of_unsent
 from manyhands.cli.output import EXIT_INTERRUPTED, CommandResult, print_error, print_note
-from manyhands.errors import BadInput, ManyhandsError
+from manyhands.errors import BadInput, ManyhandsError, escape_controls
 from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder, read_job
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
@@ -33,16 +33,21 @@ from manyhands.scripts.sweep.publication import TrialOutputs, iter_published, pu
 from manyhands.scripts.sweep.remote_spool import ARRIVING
 from manyhands.scripts.sweep.report import SweepReport
 from manyhands.scripts.sweep.runner import TrialRunner
-from manyhands.scripts.sweep.settings import Settings, name_trial, select_trials
+from manyhands.scripts.sweep.settings import Settings, format_settings, name_trial, select_trials
 from manyhands.scripts.sweep.slurm import JobArray
 from manyhands.scripts.sweep.sweep import ScriptSweep
+
+#: How many trials of a search Slurm gets at a time, unless ``--at-once`` says so.
+SLURM_ROUND = 8
 
 
 def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any]) -> CommandResult:
     """Run the trials that are not done."""
     variables = os.environ | (read_variables(options) if "hosts" in options else {})
     sweep = dataclasses.replace(sweep, environment=hash_environment(variables, sweep.id))
-    is_kept = _make_filter(sweep, options)
+    chosen = select_trials(sweep.grid, options.get("rerun", ()))
+    sweep = dataclasses.replace(sweep, reruns={**sweep.reruns, **{x: sweep.reruns.get(x, 0) + 1 for x in chosen}})
+    is_kept = _make_filter(sweep, chosen, again="again" in options)
     if "dry_run" in options:
         return _list_commands(sweep, [x for x in sweep.grid if not is_kept(folder.get_record(x))])
     specs = parse_hosts(options["hosts"]) if "hosts" in options else []
@@ -56,7 +61,9 @@ def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any
             )
         detached = DetachedRun(folder.path, "start") if "detach" in options else None
         cores = [1 if "slurm" in options else cpus.count_usable_cores()]
-        has_work = is_submitted or not all(is_kept(folder.get_record(x)) for x in sweep.grid)
+        has_work = (
+            is_submitted or bool(sweep.count_planned()) or not all(is_kept(folder.get_record(x)) for x in sweep.grid)
+        )
         supervisor = stack.enter_context(HostSupervisor(specs, job, detached)) if job and has_work else None
         if supervisor is not None:
             supervisor.start(WorkerRequest(uses_gpus=False))
@@ -66,26 +73,33 @@ def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any
         sweep = dataclasses.replace(sweep, threads=threads, is_on_slurm="slurm" in options and has_work)
         if is_submitted:  # its tasks have yet to read this
             sweep = dataclasses.replace(sweep, masked=folder.read().masked, environment=folder.read().environment)
+        if sweep.search and not sweep.grid.size:  # a report needs a trial
+            from manyhands.scripts.sweep.search import SweepSearch
+
+            SweepSearch(sweep, folder).extend()
         folder.store(sweep)
         if not is_submitted:
             _prepare(sweep, folder, is_kept)
             folder.store(sweep := dataclasses.replace(sweep, masked=list(iter_published(folder))))
         try:
-            with (
-                catch_stop() as should_stop,
-                _report_failure(),
-                SweepProgress(sweep, folder, is_owner=True) as progress,
-            ):
+            with catch_stop() as should_stop, _report_failure(), _make_progress(sweep, folder) as progress:
                 if supervisor is not None:
-                    _deal(supervisor, TrialDealer(supervisor, sweep, folder, progress), should_stop)
+                    size = sum(
+                        host.spec.workers or sweep.at_once or host.facts.cores // threads or 1
+                        for host in supervisor.hosts
+                    )
+                    for _ in progress.iter_rounds(size, should_stop):
+                        TrialDealer(supervisor, sweep, folder, progress).run(should_stop)
+                    _end_hosts(supervisor, should_stop)
                 elif sweep.is_on_slurm:
-                    if progress.missing and not is_submitted:
-                        JobArray(sweep, folder).submit(progress.missing, options.get("sbatch", ()))
-                    if detached is not None:
-                        raise RunLeft
-                    JobArray(sweep, folder).follow(progress, should_stop)
-                    JobArray(sweep, folder).close()
-                elif progress.missing:
+                    for _ in progress.iter_rounds(0 if is_submitted else sweep.at_once or SLURM_ROUND, should_stop):
+                        if progress.missing and not is_submitted:
+                            JobArray(sweep, folder).submit(progress.missing, options.get("sbatch", ()))
+                        if detached is not None:
+                            raise RunLeft
+                        JobArray(sweep, folder).follow(progress, should_stop)
+                        JobArray(sweep, folder).close()
+                elif progress.count_waiting() or sweep.search:
                     TrialRunner(sweep, folder, progress).run(should_stop)
         except RunLeft:
             print_note(f"the sweep goes on. {_explain_detached(folder)}")
@@ -117,7 +131,8 @@ def follow_sweep(folder: SweepFolder, purpose: Literal["attach", "stop"]) -> Com
                     specs = [HostSpec(**host["spec"]) for host in state["hosts"]]
                     with contextlib.chdir(state["folder"]), HostSupervisor(specs, read_job(state["job"]), run) as hosts:
                         hosts.resume(state)
-                        _deal(hosts, TrialDealer(hosts, sweep, folder, progress), run.wants_stop)
+                        TrialDealer(hosts, sweep, folder, progress).run(run.wants_stop)
+                        _end_hosts(hosts, run.wants_stop)
                 has_ended = True
             with contextlib.suppress(BadInput), _lock(folder):  # a command that holds it does this itself
                 publish_trials(folder)
@@ -172,18 +187,17 @@ def _report_failure() -> Iterator[None]:
 def _count_parallel(sweep: ScriptSweep, specs: Sequence[HostSpec]) -> int:
     """Return how many trials would run at once if there were cores for all."""
     limits = [spec.workers or sweep.at_once for spec in specs] or [sweep.at_once]
-    return min(sweep.grid.size, sum(limit or sweep.grid.size for limit in limits))
+    size = sweep.grid.size + sweep.count_planned()
+    return min(size, sum(limit or size for limit in limits))
 
 
-def _make_filter(sweep: ScriptSweep, options: Mapping[str, Any]) -> Callable[[TrialRecord], bool]:
-    """Return a function that tells whether a trial's result stays."""
-    chosen, version = select_trials(sweep.grid, options.get("rerun", ())), CodeVersion(sweep)
+def _make_filter(sweep: ScriptSweep, chosen: Collection[str], *, again: bool) -> Callable[[TrialRecord], bool]:
+    """Return a function that tells whether a trial's result stays. The ``chosen`` ones run again."""
+    version = CodeVersion(sweep)
 
     def is_kept(record: TrialRecord) -> bool:
-        is_replaced = name_trial(record.settings) in chosen or (
-            "again" in options and version.find_change(record) is not None
-        )
-        return record.status == "done" and not is_replaced
+        is_replaced = name_trial(record.settings) in chosen or (again and version.find_change(record) is not None)
+        return sweep.has_finished(record.status) and not is_replaced
 
     return is_kept
 
@@ -191,9 +205,19 @@ def _make_filter(sweep: ScriptSweep, options: Mapping[str, Any]) -> Callable[[Tr
 def _list_commands(sweep: ScriptSweep, trials: Sequence[Settings]) -> CommandResult:
     is_python = sweep.is_module or find_program(sweep.words[0])[1]
     start = ["python", "-m"] if sweep.is_module else ["python"] * (is_python and os.path.exists(sweep.words[0]))
+    if planned := sweep.count_planned():
+        print_note(f"the search would add about {format_count(planned, 'trial')}, with values like those at the end")
+        trials = [*trials, sweep.outline[0], sweep.outline[sweep.outline.size - 1]]
+    else:
+        print_note(f"{len(trials):,} of {format_count(sweep.grid.size, 'trial')} would run")
     commands = {name_trial(settings): [*start, *sweep.fill(settings)] for settings in trials}
-    print_note(f"{len(trials):,} of {format_count(sweep.grid.size, 'trial')} would run")
-    return CommandResult(Document([shlex.join(words) for words in commands.values()], {"commands": commands}))
+    edits = {name_trial(settings): sweep.list_edits(settings) for settings in trials}
+    lines = [
+        shlex.join(words)
+        + "".join(f"  # {file}: {escape_controls(format_settings(x))}" for file, x in edits[name].items())
+        for name, words in commands.items()
+    ]
+    return CommandResult(Document(lines, {"commands": commands} | ({"files": edits} if sweep.keys else {})))
 
 
 def _prepare(sweep: ScriptSweep, folder: SweepFolder, is_kept: Callable[[TrialRecord], bool]) -> None:
@@ -210,13 +234,21 @@ def _prepare(sweep: ScriptSweep, folder: SweepFolder, is_kept: Callable[[TrialRe
         elif (trial := folder.trials / name_trial(settings)).exists():
             TrialOutputs(trial).withdraw()
             folder.set_aside(trial)
-    print_note(f"{format_count(sweep.grid.size, 'trial')} in {folder.shown}" + f", {done:,} done before" * bool(done))
+    total = format_count(sweep.grid.size + sweep.count_planned(), "trial")
+    print_note(f"{total} in {folder.shown}" + f", {done:,} done before" * bool(done))
     if outdated:
         print_note(f"the code or an input has changed since {outdated:,} of them ran. --again runs those anew")
 
 
-def _deal(supervisor: HostSupervisor, dealer: TrialDealer, should_stop: Callable[[], bool]) -> None:
-    dealer.run(should_stop)
+def _make_progress(sweep: ScriptSweep, folder: SweepFolder) -> SweepProgress:
+    if sweep.search is None:
+        return SweepProgress(sweep, folder, is_owner=True)
+    from manyhands.scripts.sweep.search_progress import SearchProgress  # imports Optuna
+
+    return SearchProgress(sweep, folder)
+
+
+def _end_hosts(supervisor: HostSupervisor, should_stop: Callable[[], bool]) -> None:
     if (run := supervisor.detached) is not None:
         losses = {host.name: host.loss for host, _ in supervisor.list_slots() if host.loss not in (None, NO_SESSION)}
         if losses and should_stop():

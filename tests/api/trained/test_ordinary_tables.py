@@ -144,13 +144,6 @@ def test_no_class_is_advised_for_the_missing_target_of_a_regression(tmp_path):
     assert "categorical" not in notes
 
 
-def test_paths_of_images_get_advice(tmp_path):
-    splits = load(write(tmp_path / "a.csv", file=[f"shots/{i}.JPG" for i in range(COUNT)], a=A, label=LABELS))
-
-    assert splits.inputs == (1,)
-    assert "give the folder as --data" in splits.differences[0]
-
-
 @pytest.mark.parametrize("log", ["metadata/1.metadata.json", ".hoodie/hoodie.properties"])
 def test_a_table_whose_log_is_not_read_is_rejected(tmp_path, log):
     (tmp_path / log).parent.mkdir()

@@ -134,7 +134,7 @@ class History:
 
         try:
             TrialOutputs.store = store_or_die
-            SweepReport._write_page = lambda _: None  # which takes most of the time
+            SweepReport.render_page = lambda _: ""  # which takes most of the time
             for stream in 1, 2:
                 os.dup2(os.open(self.log, os.O_WRONLY | os.O_APPEND | os.O_CREAT), stream)
             print("$", *words, flush=True)

@@ -12,11 +12,12 @@ import psutil
 from tests.launch.hosts.fake_ssh import CHECKOUT
 from tests.waiting import HANG_GUARD_S, wait_until
 
+#: Copied into each script, since hosts would get all of this package for an import.
+WAITING = (CHECKOUT / "tests/waiting.py").read_text()
 #: ``X`` is the first argument. ``pause()`` stands still until the test calls `Project.release`.
 HEAD = """
 import json, os, shutil, signal, subprocess, sys
 from pathlib import Path
-from tests.waiting import hang, perturb_order, wait_until
 X, CONTROL = sys.argv[1], Path({control!r})
 def mark(kind):
     (CONTROL / f"{{kind}} {{os.environ['MANYHANDS_TRIAL']}} {{os.getpid()}} {{os.urandom(4).hex()}}").touch()
@@ -33,13 +34,14 @@ class Project:
         control.mkdir()
         self.out = folder / "out"
         self.processes = []
+        self.program = "tests.scripts.sweep.pageless"
 
     def write(self, script):
-        (self.folder / "job.py").write_text(HEAD.format(control=str(self.control)) + script)
+        (self.folder / "job.py").write_text(WAITING + HEAD.format(control=str(self.control)) + script)
 
     def command(self, *words):
         words = (words[0], f"--shared={self.control}", *words[1:]) if words[0] == "sweep" else words
-        line = self.prefix([sys.executable, "-m", "manyhands", *map(str, words)])
+        line = self.prefix([sys.executable, "-m", self.program, *map(str, words)])
         variables = os.environ | {"PYTHONPATH": f"{CHECKOUT / 'src'}:{CHECKOUT}", "TEST_SWEEP": str(self.control)}
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
         self.processes.append(subprocess.Popen(line, env=variables, **pipes))

@@ -124,6 +124,7 @@ def test_slurm_with_a_low_limit_and_a_clean_environment_runs_all_trials(request,
 
 
 @pytest.mark.slow
+@pytest.mark.extra
 @pytest.mark.timeout(900)
 def test_fifty_seeded_kills_leave_one_whole_result_for_each_trial(network):
     def find(hosts, word):

@@ -21,7 +21,12 @@ def confined(project, request):
     return project
 
 
-@pytest.mark.parametrize("options", [(), ("--hosts=a", "--send=conf", "--send=models")], ids=["here", "host"])
+@pytest.mark.parametrize(
+    ("confined", "options"),
+    [("overlay", ()), ("landlock", ("--hosts=a", "--send=conf", "--send=models"))],
+    ids=["here", "host"],
+    indirect=["confined"],
+)
 def test_edit_outdates_exactly_the_trials_that_have_read_the_file(confined, options):
     files = {"open": "conf/a.yaml", "import": "models/wide.py", "shell": "conf/b.sh"}
     write_files(
@@ -47,7 +52,10 @@ X == "shell" and os.system(". conf/b" + ".sh")
 
 
 @pytest.mark.parametrize(
-    "options", [(), ("--hosts=a", "--send=data", "--send=scale.sh", "--env=SCALE")], ids=["here", "host"]
+    ("confined", "options"),
+    [("landlock", ()), ("overlay", ("--hosts=a", "--send=data", "--send=scale.sh", "--env=SCALE"))],
+    ids=["here", "host"],
+    indirect=["confined"],
 )
 def test_change_of_large_data_or_of_a_variable_outdates_the_trials_that_have_read_it(confined, monkeypatch, options):
     files = {"open": "data/a.csv", "program": "data/b.bin", "many": "data/samples/249.txt"}
@@ -225,7 +233,7 @@ def test_sweep_of_format_1_takes_further_seeds(project):
     stored = json.loads((project.out / "sweep.json").read_text())
     (project.out / "sweep.json").write_text(json.dumps({"format": 1} | {key: stored[key] for key in old.split()}))
     for path in project.out.glob("trials/*/result.json"):
-        new = "inputs", "is_remote", "gpus", "has_used_gpu"
+        new = "inputs", "is_remote", "gpus", "has_used_gpu", "has_own_gpus", "resumes"
         path.write_text(json.dumps({key: x for key, x in json.loads(path.read_text()).items() if key not in new}))
     assert "2 trials: 2 done" in finish(project.command("attach", "out"))
     assert "Best: x=1, with loss 1" in project.run("2,3", "--again", "--minimize=loss")

@@ -204,7 +204,12 @@ def test_trial_writes_into_a_folder_of_the_users_second_group():
 @pytest.mark.wide
 @pytest.mark.parametrize(
     ("count", "first"),
-    [(1, 9), (1, 41), (1, 45), *(pytest.param(25, x, marks=pytest.mark.slow) for x in range(0, 300, 25))],
+    [
+        (1, 9),
+        (1, 41),
+        (1, 45),
+        *(pytest.param(25, x, marks=[pytest.mark.slow, pytest.mark.extra]) for x in range(0, 300, 25)),
+    ],
 )
 def test_seeded_histories_lose_no_file_and_publish_what_counts(fake, count, first):
     words = confine("overlay", [sys.executable, "-m", "tests.scripts.sweep.histories", count, first])

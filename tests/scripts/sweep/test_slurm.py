@@ -28,10 +28,14 @@ elif name == "squeue":
 """
 
 
-def test_array_fits_the_limits_and_its_tasks_get_the_code_and_options_of_the_submission(project, tmp_path, monkeypatch):
+@pytest.fixture(autouse=True)
+def programs(fake, tmp_path):
     for name in "sbatch", "squeue", "scontrol", "scancel":
         (tmp_path / "bin" / name).write_text(PROGRAM.format(python=sys.executable, folder=tmp_path))
         (tmp_path / "bin" / name).chmod(0o755)
+
+
+def test_array_fits_the_limits_and_its_tasks_get_the_code_and_options_of_the_submission(project, tmp_path, monkeypatch):
     monkeypatch.setenv("SQUEUE_PARTITION", "mine")
     project.write("print('cuda', os.environ['MANYHANDS_CUDA_AS_CPU'], 'slot', os.environ['MANYHANDS_SLOT'])")
     options = "--slurm", "--detach", "--cuda-as-cpu", "--threads=2", "--gpus=1", "--metric=cuda", "--metric=slot"
@@ -48,3 +52,32 @@ def test_array_fits_the_limits_and_its_tasks_get_the_code_and_options_of_the_sub
     assert [x[-1] for x in calls if x[0] == "sbatch"] == ["--array=0-4", "--array=0-1"]
     assert all({"--gres=gpu:1", "--threads-per-core=1"} < set(x) for x in calls if x[0] == "sbatch")
     assert {(x[0], x[-1]) for x in calls[3:]} == {("squeue", "--clusters=other"), ("scancel", "--clusters=other")}
+
+
+def test_task_that_is_queued_again_resumes_its_trial(project, tmp_path):
+    project.write("print('found', int(os.path.exists('last')))\nPath('last').touch()\npause()")
+    project.run("1,2", "--slurm", "--detach", "--metric=found")
+    variables = os.environ | {"SLURM_ARRAY_TASK_ID": "0", "TEST_SWEEP": str(project.control)}
+    with subprocess.Popen(["sh", tmp_path / "job"], env=variables) as task:
+        project.await_paused(1)
+        task.kill()
+    project.await_no_orphans()
+    project.release()
+    subprocess.run(["sh", tmp_path / "job"], env=variables, check=True)
+    finish(project.command("stop", "out"))
+    assert project.read_trials("metrics") == [{"found": 1}, {"found": None}]
+
+
+def test_search_submits_one_array_after_another(project, tmp_path):
+    (tmp_path / "bin/sbatch").write_text(r"""#!/bin/sh
+cat > "$0.job"
+for last; do array=${last%\%*}; done
+echo "$array" >> "$0.log"
+for task in $(seq 0 "${array#*0-}"); do SLURM_ARRAY_TASK_ID=$task sh "$0.job"; done
+echo 7
+""")
+    project.write("print('loss', X)")
+    options = "--search=x=0.0..1.0", "--trials=3", "--minimize=loss", "--slurm", "--at-once=2"
+    finish(project.command("sweep", "--out=out", *options, "job.py", "{x}"))
+    assert (tmp_path / "bin/sbatch.log").read_text().split() == ["--array=0-1", "--array=0-0"]
+    assert project.read_trials("status") == ["done"] * 3

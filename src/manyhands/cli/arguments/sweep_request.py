@@ -12,52 +12,39 @@ from typing import Any
 
 from manyhands._internal import cuda_requests, recording_mode, shortcuts
 from manyhands._internal.cache import hash_key
+from manyhands.cli.arguments.sweep_settings import EXAMPLE, check_configurations, continue_search, read_sweep_settings
 from manyhands.cli.output import print_note
 from manyhands.errors import BadInput, UnknownName
 from manyhands.launch.script import launcher
 from manyhands.scripts.run.source import check_script
 from manyhands.scripts.sweep.folder import SweepFolder
+from manyhands.scripts.sweep.gpus import chooses_own_gpu, list_gpus
 from manyhands.scripts.sweep.metrics import parse_metrics
 from manyhands.scripts.sweep.settings import (
     TRIAL,
-    SettingsGrid,
     fill_words,
     list_placeholders,
-    parse_values,
-    read_settings,
 )
-from manyhands.scripts.sweep.slots import chooses_own_gpu, list_gpus
-from manyhands.scripts.sweep.summary import list_repetitions
 from manyhands.scripts.sweep.sweep import ScriptSweep, hash_code, hash_configurations, list_code, read_code
 from manyhands.scripts.workspace import overlay
 
 MAX_COUNT = 4096
 _OPTION_VARIABLES = cuda_requests.VARIABLE, shortcuts.VARIABLE, recording_mode.VARIABLE, overlay.VARIABLE
-_EXAMPLE = "e.g. manyhands sweep --over seed=1..5 train.py --seed {seed}"
 
 
 def build_sweep(options: Mapping[str, Any]) -> tuple[ScriptSweep, SweepFolder]:
     """Return the sweep, with what it keeps of an earlier one in its folder. Raises `BadInput`."""
     _check_options(options)
     words, is_module = _read_words(options), "is_module" in options
-    tables = [read_settings(options["settings"])] if "settings" in options else []
-    grid = SettingsGrid([*tables, *map(parse_values, options.get("over", ()))])
-    if not grid.names:
-        raise BadInput(f"sweep needs --over or --settings before the script's name, {_EXAMPLE}")
-    grid.check(words)
-    mean_over = list(filter(None, options.get("mean_over", list_repetitions(grid.names))))
-    per = list(dict.fromkeys(filter(None, options.get("per", ()))))
-    for name in {*mean_over, *per} - set(grid.names):
-        raise UnknownName("setting", name, grid.names)
-    for name in set(per) & set(options.get("mean_over", ())):
-        raise BadInput(f"--per {name} keeps its values apart, and --mean-over averages them. Leave out one of the two.")
-    mean_over = [name for name in mean_over if name not in per]
+    settings = read_sweep_settings(options, words)
+    outline = settings.search.outline if settings.search else settings.grid
+    has_own_gpu = any(chooses_own_gpu([*fill_words(words, x), *x.values()]) for x in islice(outline, 1000))
     code = list_code(words, is_module=is_module)
     sweep = ScriptSweep(
         id=secrets.token_hex(6),
         words=words,
         is_module=is_module,
-        grid=grid,
+        **settings._asdict(),
         code=code,
         checksum=hash_code(read_code(code)),
         threads=options.get("threads", 0),
@@ -65,14 +52,13 @@ def build_sweep(options: Mapping[str, Any]) -> tuple[ScriptSweep, SweepFolder]:
         timeout_s=options.get("timeout"),
         shared=[str(path) + "/" * path.is_dir() for path in options.get("shared", ())],
         metrics=options.get("metric", ()),
-        mean_over=mean_over,
-        per=per,
-        switches=grid.list_switches(),
-        gpus=options.get("gpus", 0 if any(chooses_own_gpu(fill_words(words, x)) for x in islice(grid, 1000)) else None),
+        switches=outline.list_switches(),
+        gpus=options.get("gpus", 0 if has_own_gpu else None),
         is_unprotected="unprotected" in options,
         variables={name: os.environ[name] for name in _OPTION_VARIABLES if name in os.environ},
         origins=list(dict.fromkeys([os.getcwd(), *filter(_is_current, [os.environ.get("PWD", "")])])),
     )
+    check_configurations(sweep)
     name = words[0] if is_module else Path(words[0]).stem
     folder = SweepFolder(options.get("out", Path("sweeps", f"{name}-{hash_key(ascii(words), 6)}")))
     sweep = _choose_metrics(_continue_earlier(sweep, folder), options)
@@ -101,8 +87,10 @@ def _choose_metrics(sweep: ScriptSweep, options: Mapping[str, Any]) -> ScriptSwe
     objective = sweep.objective * (sweep.objective in names)
     if "best_epoch" in options and not objective:
         raise BadInput("--best-epoch needs --maximize or --minimize, which say what is best.")
-    if sweep.per and not objective:
-        raise BadInput("--per needs --maximize or --minimize, which say what is best.")
+    if (sweep.per or sweep.search) and not objective:
+        raise BadInput(
+            f"--{'search' if sweep.search else 'per'} needs --maximize or --minimize, which say what is best."
+        )
     at_best_epoch = bool(objective) and (sweep.at_best_epoch or "best_epoch" in options)
     return dataclasses.replace(sweep, metrics=texts, objective=objective, at_best_epoch=at_best_epoch)
 
@@ -138,7 +126,7 @@ def _check_options(options: Mapping[str, Any]) -> None:
 def _read_words(options: Mapping[str, Any]) -> list[str]:
     words = list(options.get("words", ()))
     if not (words := words[1:] if words[:1] == ["--"] else words):
-        raise BadInput(f"sweep needs a script, or a module after -m, {_EXAMPLE}")
+        raise BadInput(f"sweep needs a script, or a module after -m, {EXAMPLE}")
     program, is_python = (words[0], True) if "is_module" in options else launcher.find_program(words[0])
     if is_python:
         if note := launcher.explain_other_environment():
@@ -163,8 +151,10 @@ def _continue_earlier(sweep: ScriptSweep, folder: SweepFolder) -> ScriptSweep:
         )
     # Threads decide the rounding, so they stay, whatever is left to run and whichever machine runs it.
     return dataclasses.replace(
-        sweep,
+        continue_search(sweep, earlier),
         id=earlier.id,
+        keys={name: x for name, x in earlier.keys.items() if name not in sweep.grid.names} | dict(sweep.keys),
+        reruns=earlier.reruns,
         threads=sweep.threads or earlier.threads,
         metrics=sweep.metrics or earlier.metrics,
         objective=earlier.objective,

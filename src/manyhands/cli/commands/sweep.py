@@ -23,20 +23,20 @@ def add_options(parser: Parser) -> None:
     parser.usage = "%(prog)s [options] (SCRIPT | COMMAND | -m MODULE) …"
     parser.epilog = (
         "Example: manyhands sweep --over seed=1..20 --over lr=0.1,0.01 train.py --seed {seed} --lr {lr}\n"
-        "Each trial runs with the engine, on cores and a GPU of its own, and keeps its own files.\n"
+        "Each trial runs with the engine on cores of its own, keeps its own files, and finds them after a stop.\n"
         "{trial} is its name, {slot} its number among those that run, and {port} a free port. {*NAME} splits a value.\n"
         "The same command runs only the trials that are not done, and may name further values or metrics.\n"
         "Exit status: 0 all trials are done, 1 some are not, 2 bad input, 130 interrupted."
     )
     group = parser.add_argument_group("trials")
-    values = "the values of {NAME}, e.g. seed=1..20 or lr=0.1,0.01; repeat it for all combinations"
+    values = "the values of {NAME}, e.g. seed=1..20 or config.yaml:optim.lr=0.1,0.01; repeat it for all combinations"
     add_option(group, "--over", "NAME=VALUES", values, action="append")
     add_option(group, "--settings", "FILE", "a CSV file with a column for each name and a row for each trial", Path)
     add_switch(group, "-m", "run a module, as python -m does", dest="is_module")
     add_cuda_option(parser)
     add_integer(group, "--threads", "of each trial (default: 1, or more if cores would be idle)")
     add_integer(group, "--at-once", "trials on each machine (default: as cores and memory allow)")
-    add_integer(group, "--gpus", "of each trial (default: 1, if there are any); 0 assigns none")
+    add_integer(group, "--gpus", "that each trial has to itself (default: small trials share one); 0 assigns none")
     add_number(group, "--timeout", "SECONDS", "a trial fails after this time")
     shared = "a file or folder that all trials write in place, such as a cache; may be repeated"
     add_option(group, "--shared", "PATH", shared, Path, action="append")
@@ -47,6 +47,14 @@ def add_options(parser: Parser) -> None:
     add_switch(
         group, "--unprotected", "leave out the kernel's protection of your files, for a trial that needs privileges"
     )
+    group = parser.add_argument_group("a search")
+    ranges = "let Optuna choose {NAME}, e.g. lr=1e-5..1e-1:log, dropout=0.0..0.5, depth=1..8 or act=relu,gelu"
+    add_option(group, "--search", "NAME=RANGE", f"{ranges}; may be repeated", action="append")
+    add_integer(group, "--trials", "how many choices to try (default: 20); a higher number extends a search")
+    add_option(group, "--sampler", "NAME", "tpe, which learns from earlier trials (default), or random")
+    add_integer(group, "--sampler-seed", "the seed of those choices (default: 0)")
+    add_switch(group, "--stop-early", "end the trials whose metric falls behind the others'")
+    add_integer(group, "--confirm", "run the three leaders on so many fresh seeds, and name the best by those")
     group = parser.add_argument_group("results")
     add_option(group, "--out", "DIR", "the sweep's folder (default: one in sweeps/ for this command line)", Path)
     metric = "the last number after NAME in the output; or NAME=REGEX, FILE.json:KEY, FILE.csv:COLUMN, tensorboard:TAG"

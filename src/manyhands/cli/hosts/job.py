@@ -136,7 +136,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
 
 def build_sweep_job(options: Mapping[str, Any], sweep: ScriptSweep, out: Path) -> HostJob:
     """Return the job that runs a sweep's trials on each host. The sweep fetches its results itself."""
-    filled = (word for settings in sweep.grid for word in sweep.fill(settings))
+    filled = (word for settings in sweep.outline for word in (*sweep.fill(settings), *sweep.list_edits(settings)))
     words = list(dict.fromkeys(x for x in filled if any(map(os.path.exists, iter_path_candidates(x)))))
     named = {"send": [*options.get("send", ()), *map(Path, sweep.code)], "arguments": words}
     collector = _InputCollector(words, [out])

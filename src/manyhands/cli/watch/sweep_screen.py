@@ -20,7 +20,7 @@ def format_sweep(
     sweep: SweepSnapshot, *, width: int, height: int | None = None, is_ascii: bool = False
 ) -> list[ScreenLine]:
     """Return the view of a sweep. To fit ``height``, it gives up failures first, then running trials and verdicts."""
-    total = sweep.sweep.grid.size
+    total = sweep.total
     title_style = "bold yellow" if sweep.state == "interrupted" else "bold"
     top = _wrap([f"{sweep.folder.shown}: {sweep.state}, a sweep of {sweep.sweep.words[0]}"], width, title_style)
     progress = f"{sweep.ended.total():,} of {total:,}: {sweep.format_progress()}"

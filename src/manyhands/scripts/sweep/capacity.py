@@ -70,7 +70,7 @@ def measure_free_B(used_B: int) -> int:
 class TrialCapacity:
     """The limit of one machine. A number that the user has given as ``at_once`` is not questioned.
 
-    The machine's GPUs serve ``gpu_slots`` trials. That counts while they are ``expected`` to use them.
+    The machine has ``gpu_slots`` GPUs or groups of them. They count while trials are ``expected`` to use them.
     """
 
     def __init__(self, threads: int, at_once: int | None, *, gpu_slots: int = 0, expected: bool = False) -> None:
@@ -81,6 +81,8 @@ class TrialCapacity:
         self._gpu_slots = gpu_slots
         self._expects_gpu = expected
         self._has_seen_gpu = False
+        #: How many trials one slot serves.
+        self.gpu_share = 1
         #: Whether a trial has to be stopped, before the system swaps or kills.
         self.is_exhausted = False
         self._peak_B = 0
@@ -96,6 +98,10 @@ class TrialCapacity:
         """Take whether a trial that is done has used its GPU. One that has counts for all."""
         self._expects_gpu = self._has_seen_gpu = self._has_seen_gpu or has_used
 
+    def note_own_gpus(self) -> None:
+        """Take that the script chooses its GPUs itself, so that all trials have the same."""
+        self._gpu_slots = min(self._gpu_slots, 1)
+
     def note_use(self, used_B: int) -> None:
         """Take what all running trials hold now."""
         free_B = measure_free_B(used_B)
@@ -110,7 +116,7 @@ class TrialCapacity:
     def limit(self) -> int:
         """How many trials may run now."""
         fitting = max(int(USED_PART * self._budget_B / self._need_B), 1)
-        serving = self._gpu_slots if self._gpu_slots and self._expects_gpu else self._slots
+        serving = self._gpu_slots * self.gpu_share if self._gpu_slots and self._expects_gpu else self._slots
         return self._slots if self._is_given else min(self._slots, fitting, serving)
 
     def explain(self) -> str:
@@ -118,7 +124,9 @@ class TrialCapacity:
         head = f"{format_count(self.limit, 'trial')} at once, with {format_count(self._threads, 'thread')} each"
         if self._is_given:
             return f"{head}, as you have asked"
-        if self._expects_gpu and self.limit == self._gpu_slots:
+        if self._expects_gpu and self.limit == self._gpu_slots * self.gpu_share:
+            if self.gpu_share > 1:
+                return f"{head}, since a GPU has time and memory for {self.gpu_share}. --gpus 1 gives each its own"
             return f"{head}, so that none shares a GPU. --at-once changes that"
         if self.limit == self._slots:
             return f"{head}, since the machine has {format_count(self._cores, 'core')}"

@@ -30,11 +30,25 @@ class MetricCourse(NamedTuple):
 def trace_course(readings: list[MetricReading], find_headings: Callable[[], Sequence[EpochHeading]]) -> MetricCourse:
     """Keep the last value of each epoch or step. Values for which none is known are counted instead."""
     points = _find_stated(readings) or (_find_headed(readings, find_headings()) if len(readings) > 1 else [])
-    if not points:
-        return MetricCourse(readings, count_readings(readings))
+    if not points:  # nothing shows where a resumed attempt has begun, so its values stand alone
+        return MetricCourse(readings, count_readings([x for x in readings if x.attempt == readings[-1].attempt]))
+    points = _join_attempts(points)
     stages = itertools.accumulate((b.position < a.position for a, b in itertools.pairwise(points)), initial=0)
     by_epoch = {(stage, x.position): x._replace(stage=stage) for stage, x in zip(stages, points, strict=True)}
     return MetricCourse(readings, list(by_epoch.values()))
+
+
+def _join_attempts(points: Sequence[MetricReading]) -> list[MetricReading]:
+    """Leave out the epochs of interrupted attempts that a later one has repeated."""
+    joined: list[MetricReading] = []
+    for point in points:
+        if joined and point.attempt != joined[-1].attempt:
+            if point.position <= joined[0].position:
+                joined.clear()
+            while joined and joined[-1].position >= point.position:
+                joined.pop()
+        joined.append(point)
+    return joined
 
 
 def count_readings(readings: Sequence[MetricReading]) -> list[MetricReading]:
@@ -56,7 +70,7 @@ def _find_headed(readings: Sequence[MetricReading], headings: Sequence[EpochHead
     points = [x._replace(axis="epoch", position=heading.epoch) for x, heading in above.items()]
     del points[_find_closing(points) :]
     is_preceded = {x.wording for x in readings if x not in above} & {x.wording for x in points}
-    epochs = [[x.wording for x in own] for _, own in itertools.groupby(points, lambda x: x.position)]
+    epochs = [[x.wording for x in own] for _, own in itertools.groupby(points, lambda x: (x.attempt, x.position))]
     is_regular = len(epochs) > 1 and all(len(set(wordings)) == len(wordings) for wordings in epochs)
     has_one_heading = len({heading.wording for heading in list(above.values())[: len(points)]}) == 1
     return points if is_regular and has_one_heading and not is_preceded else []

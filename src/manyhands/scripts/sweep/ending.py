@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
 
@@ -22,6 +23,8 @@ from manyhands.scripts.workspace.written import CONTROL, DENIED_WRITE
 
 #: With these a scheduler warns of the end of a job.
 WARNINGS = signal.SIGUSR1, signal.SIGUSR2
+#: The runner's request to end a trial that a search has given up. It is no signal's number.
+GIVE_UP = 255
 #: The pause between two checks of the output and the disk.
 CHECK_EVERY_S = 0.5
 #: How long the children of a script that has succeeded may stay silent, before they count as servers and are killed.
@@ -34,8 +37,9 @@ MAX_DENIALS = 20
 BATCH_S = 0.005
 _BLOCK_B = 2**16
 
-#: All have ``exited``; the attempt was ``stopped`` or is ``late``; or children were left, ``silent`` or ``printing``.
-type Ending = Literal["exited", "stopped", "late", "silent", "printing"]
+#: All have ``exited``; the attempt was ``stopped``, ``given up``, ``orphaned`` by its runner or is ``late``; or
+#: children were left, ``silent`` or ``printing``.
+type Ending = Literal["exited", "stopped", "given up", "orphaned", "late", "silent", "printing"]
 
 
 class TrialOutput:
@@ -106,17 +110,21 @@ class ScriptWatch:
         """Return whether the script may have ended early. Many save and exit with 0, so their status does not tell."""
         return self._is_stopped or bool(self._read_stops()) or time.monotonic() - self._warned_at < COMMAND_GRACE_S
 
-    def wait(self, script: subprocess.Popen[bytes], output: TrialOutput, timeout_s: float | None) -> Ending:
-        """Return once nothing is left to wait for. Raises OSError if the runner has died or the disk is full."""
+    def wait(
+        self, script: subprocess.Popen[bytes], output: TrialOutput, timeout_s: float | None, tick: Callable[[], None]
+    ) -> Ending:
+        """Return once nothing is left to wait for, and call ``tick`` meanwhile. Raises OSError if the disk is full."""
         deadline = time.monotonic() + (timeout_s or math.inf)
         exited_at = quiet_since = patience_s = math.inf
         while True:
             watched = [self._runner.fileno(), self._signals, *[output.outlet] * output.is_open]
             ready = select.select(watched, [], [], min(max(deadline - time.monotonic(), 0), CHECK_EVERY_S))[0]
             has_printed, now = output.copy(), time.monotonic()
-            if not (requests := self._runner.recv(64) if self._runner.fileno() in ready else [0]):
-                raise ConnectionAbortedError
+            if not (requests := self._receive() if self._runner.fileno() in ready else [0]):
+                return "orphaned"
             is_over = script.poll() is not None and not _has_children(script.pid, output)
+            if GIVE_UP in requests and not is_over:
+                return self._choose("given up")
             for number in (x for x in requests if x in WARNINGS and not is_over):
                 self._warned_at = now
                 self._send(script, number)
@@ -131,6 +139,12 @@ class ScriptWatch:
                 return self._choose("exited")
             if now - quiet_since >= patience_s or now - exited_at >= SCRIPT_GRACE_S:
                 return self._choose("silent" if now - quiet_since >= patience_s else "printing")
+            tick()
+
+    def _receive(self) -> bytes:
+        with contextlib.suppress(ConnectionResetError):
+            return self._runner.recv(64)
+        return b""
 
     def _choose(self, otherwise: Ending) -> Ending:
         return "late" if self._is_late else "stopped" if self.is_stopped() else otherwise

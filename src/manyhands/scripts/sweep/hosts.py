@@ -114,7 +114,8 @@ class TrialDealer:
                 self._deal(shares)
             for share in shares:
                 self._visit(share)
-            self._progress.show(sum(len(share.state.held) for share in shares if share.state))
+            held = [number for share in shares if share.state for number in share.state.held]
+            self._progress.show(len(held), held)
             time.sleep(TICK_S)
         for share in shares:
             with contextlib.suppress(HostProblem):

@@ -11,10 +11,11 @@ import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from manyhands._internal.host_paths import OUTSIDE_FOLDER
 from manyhands.scripts.sweep.folder import TrialRecord
 from manyhands.scripts.sweep.sweep import ScriptSweep
 from manyhands.scripts.workspace.paths import iter_entries
-from manyhands.scripts.workspace.snapshot import MAX_FILE_B
+from manyhands.scripts.workspace.snapshot import MAX_FILE_B, ProjectSnapshot
 from manyhands.scripts.workspace.written import read_stamp
 
 #: The variables that differ between logins, jobs or trials, and secrets, of which no checksum is stored.
@@ -69,19 +70,33 @@ def _hash_variable(name: str, sweep: ScriptSweep) -> str:
 
 
 class CodeVersion:
-    """The user's files as they are now, and the variables of the last command that has run the sweep."""
+    """The user's files as they are now, and the variables of the last command that has run the sweep.
 
-    def __init__(self, sweep: ScriptSweep) -> None:
+    With a ``snapshot``, they are the files that a trial on this machine would get.
+    """
+
+    def __init__(self, sweep: ScriptSweep, snapshot: ProjectSnapshot | None = None) -> None:
         self._sweep = sweep
+        self._snapshot = snapshot
         self._take_fingerprint = functools.cache(take_fingerprint)
 
     def find_change(self, record: TrialRecord) -> str | None:
         """Return an input that has changed since a trial ran, which is empty if it is unknown; None if none has."""
-        for path, earlier in record.inputs.items():
-            if path.startswith("$"):
-                present: str | None = _hash_variable(path[1:], self._sweep)
-            else:
-                present = self._take_fingerprint(os.path.join(*self._sweep.origins[:1], path), by_time="@" in earlier)
-            if present != earlier and (present is not None or not record.is_remote):  # a host may have its own files
-                return path
+        if (path := self.find_changed_input(record.inputs, is_remote=record.is_remote)) is not None:
+            return path
         return "" if record.checksum != self._sweep.hash_trial(record.settings) else None
+
+    def find_changed_input(self, inputs: Mapping[str, str], *, is_remote: bool) -> str | None:
+        """Return the first of some inputs whose fingerprint differs now."""
+        for name, earlier in inputs.items():
+            present = _hash_variable(name[1:], self._sweep) if name[0] == "$" else self._hash_file(name, "@" in earlier)
+            if present != earlier and (present is not None or not is_remote):  # a host may have its own files
+                return name
+        return None
+
+    def _hash_file(self, name: str, by_time: bool) -> str | None:
+        if self._snapshot is None:
+            return self._take_fingerprint(os.path.join(*self._sweep.origins[:1], name), by_time=by_time)
+        path = os.path.abspath(OUTSIDE_FOLDER * (self._sweep.is_remote and os.path.isabs(name)) + name)
+        frozen = None if by_time else self._snapshot.files.get(path)
+        return hash_bytes(frozen.content) if frozen else self._take_fingerprint(path, by_time=by_time)

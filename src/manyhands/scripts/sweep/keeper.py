@@ -1,4 +1,4 @@
-"""The process around one trial: it builds the workspace, starts the script, and stores the result.
+"""The process around one trial: it starts the script, waits for it, and stores the result of its `attempt`.
 
 It is forked from the runner. When that dies, however it does, the keeper kills all that the script has started.
 """
@@ -12,37 +12,32 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
-from manyhands._internal.host import pages, placement
-from manyhands._internal.host.exit_codes import describe_exit_code
-from manyhands._internal.host.identity import get_host_name
+from manyhands._internal.host import placement
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.script import launcher
 from manyhands.launch.script.record import StartRecord
 from manyhands.launch.supervision import processes
-from manyhands.launch.supervision.signals import SCRIPT_GRACE_S
-from manyhands.scripts.sweep.ending import QUIET_S, ScriptWatch, TrialOutput
-from manyhands.scripts.sweep.folder import SweepFolder, TrialRecord
+from manyhands.scripts.sweep.attempt import REPORT_FILE, TrialAttempt
+from manyhands.scripts.sweep.ending import ScriptWatch, TrialOutput
+from manyhands.scripts.sweep.folder import UNFINISHED_FILE, SweepFolder
 from manyhands.scripts.sweep.opens import OpenWatch, choose_watched
 from manyhands.scripts.sweep.settings import PORT, SLOT
 from manyhands.scripts.sweep.slots import TrialSlot
 from manyhands.scripts.sweep.sweep import ScriptSweep, hash_code, read_code
 from manyhands.scripts.sweep.trial_files import SNAPSHOT_FILE, TrialFiles, localize_word, take_snapshot
-from manyhands.scripts.sweep.trial_log import TrialLog
-from manyhands.scripts.workspace import audit
 from manyhands.scripts.workspace.plan import Workspace
-from manyhands.scripts.workspace.written import CONTROL, collect_files, iter_written
+from manyhands.scripts.workspace.written import CONTROL
 
 log = logging.getLogger(__name__)
 
 #: Has the trial's name, for scripts and their trackers.
 TRIAL_VARIABLE = "MANYHANDS_TRIAL"
-_REPORT_FILE, _REPORTS = "acceleration.json", "reports"
+_REPORTS = "reports"
 
 
 class TrialKeeper:
@@ -55,6 +50,7 @@ class TrialKeeper:
         frozen = {x: file.content for x in sweep.code if (file := snapshot.files.get(os.path.realpath(x)))}
         code = frozen | read_code(x for x in sweep.code if x not in frozen)
         self._sweep = dataclasses.replace(sweep, checksum=hash_code(code))
+        self._paused = folder.paused
         self._files = TrialFiles(sweep, folder, snapshot)
         self._watched = choose_watched(self._files.plan, sweep.shared)
         for warning in self._files.list_warnings():
@@ -89,17 +85,20 @@ class TrialKeeper:
         finally:
             os._exit(0)
 
-    def _keep(self, number: int, attempt: Path, slot: TrialSlot, runner: socket.socket) -> None:
+    def _keep(self, number: int, folder: Path, slot: TrialSlot, runner: socket.socket) -> None:
         watch, sweep = ScriptWatch(runner), self._sweep
-        workspace = Workspace(self._files.plan, attempt, trial=sweep.name(number))
-        with contextlib.closing(workspace):
-            workspace.build()
-            output, began = TrialOutput(attempt), time.monotonic()
-            opens = OpenWatch([workspace.prefix * (x in workspace.stamps) + x for x in self._watched])
-            script, is_python = self._start_script(number, workspace, slot, output.inlet, opens)
+        paused = self._paused / sweep.name(number)
+        attempt = TrialAttempt(sweep, sweep.grid[number], self._files, folder=folder, paused=paused)
+        with contextlib.closing(attempt.workspace):
+            attempt.build(self._watched)
+            output = TrialOutput(folder)
+            script, attempt.is_python = self._start_script(number, attempt.workspace, slot, output.inlet, attempt.opens)
             os.close(output.inlet)
             try:
-                ending = watch.wait(script, output, sweep.timeout_s)
+                ending = watch.wait(script, output, sweep.timeout_s, attempt.renew_note)
+            except OSError:  # a script may have swallowed a failed write, so its files are not to be trusted
+                (folder / UNFINISHED_FILE).unlink(missing_ok=True)
+                raise
             finally:
                 processes.signal_workers([script.pid], "SIGKILL")
                 script.wait()
@@ -107,63 +106,20 @@ class TrialKeeper:
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(-1, os.WNOHANG)
                     processes.kill_descendants()
-        seconds = time.monotonic() - began
         output.finish()
-        is_killed = ending != "late" and script.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)
-        if ending == "stopped" or is_killed or watch.is_stopped():  # a scheduler may reach the script first
-            collect_files(attempt, workspace.stamps, workspace.plan.snapshot.links)
+        if ending == "orphaned":  # the next command may already have moved the folder, and collects the files
+            attempt.note()
             return
-        reason = f"ran for more than {sweep.timeout_s:g} s" if ending == "late" else ""
-        reason = reason or self._files.find_rejected(workspace, output.denials, has_failed=bool(script.returncode))
-        notes = (
-            self._files.explain_denial(output.denials) if output.denials and script.returncode and not reason else []
-        )
-        reason = reason or describe_exit_code(script.returncode) * bool(script.returncode)
-        if not reason and ending == "printing":
-            reason = f"has left a process that still printed {SCRIPT_GRACE_S:g} s after the script's end"
-        elif not reason and ending == "silent":
-            notes.append(
-                f"Trials leave processes behind, which are killed after {QUIET_S:g} s without output. Let the script "
-                "wait for them, or end them."
-            )
-        record = TrialRecord(
-            settings=sweep.grid[number],
-            status="failed" if reason else "done",
-            reason=reason,
-            exit_code=script.returncode,
-            seconds=round(seconds, 3),
-            peak_memory_B=pages.read_peak_memory_B(of_children=True),
-            threads=sweep.threads,
-            host=get_host_name(),
-            checksum=sweep.hash_trial(sweep.grid[number]),
-            notes=notes,
-            is_remote=sweep.is_remote,
-            gpus=slot.gpus,
-        )
-        opened = [path.removeprefix(workspace.prefix) for path in opens.list_opened()]
-        self._collect(workspace, record, opened, is_python=is_python).store(attempt)
-
-    def _collect(self, workspace: Workspace, record: TrialRecord, opened: list[str], *, is_python: bool) -> TrialRecord:
-        """Keep what a trial has written, and return its record with what it has read."""
-        written = set(iter_written(workspace.root, workspace.stamps))
-        trial_log = TrialLog(workspace, written)
-        inputs = trial_log.hash_inputs(self._sweep, opened, is_python=is_python)
-        trial_log.keep_originals()
-        notes = [*record.notes, *self._files.explain_copies(workspace, written)]
-        self._files.keep_bytecode(workspace, written)
-        with contextlib.suppress(FileNotFoundError):
-            (workspace.folder / CONTROL / _REPORT_FILE).rename(workspace.folder / _REPORT_FILE)
-        collect_files(workspace.folder, workspace.stamps, workspace.plan.snapshot.links)
-        outputs = self._files.list_outputs(
-            workspace.folder, trial_log.entries[audit.APPENDED], trial_log.entries[audit.REPLACED]
-        )
-        if record.status == "done" and not record.is_remote:
-            outputs.store()
-        tables = [path for path, file in outputs.files.items() if not file.checksum]
-        inputs = {name: x for name, x in inputs.items() if name not in tables}  # which change with each trial
-        notes += trial_log.list_notes(tables, has_run=not record.exit_code)
-        uses = trial_log.entries[audit.USED_GPU]
-        return dataclasses.replace(record, notes=notes, inputs=inputs, has_used_gpu="True" in uses if uses else None)
+        is_killed = ending not in ("late", "given up") and script.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)
+        is_interrupted = (
+            ending == "stopped" or is_killed or watch.is_stopped()
+        )  # a scheduler may reach the script first
+        if is_interrupted or (script.returncode and slot.gpus):  # the runner may blame the others on its GPU
+            attempt.note()
+        if is_interrupted:
+            attempt.collect()
+        else:
+            attempt.conclude(ending, script.returncode, output.denials, slot.gpus).store(folder)
 
     def _start_script(
         self, number: int, workspace: Workspace, slot: TrialSlot, output: int, opens: OpenWatch
@@ -179,7 +135,7 @@ class TrialKeeper:
         (workspace.folder / CONTROL / _REPORTS).mkdir()
         record = StartRecord(
             prints="never" * is_python,
-            report=os.path.join(workspace.locate("control"), _REPORT_FILE) * is_python,
+            report=os.path.join(workspace.locate("control"), REPORT_FILE) * is_python,
             folder=os.path.join(workspace.locate("control"), _REPORTS),
             threads=str(sweep.threads),
             workspace=workspace.describe(),

@@ -14,13 +14,13 @@ from manyhands._internal.reports.formatting import MISSING_VALUE, choose_column_
 from manyhands._internal.reports.table import Table
 from manyhands.errors import BadInput, ManyhandsError, shorten
 from manyhands.launch.hosts.detached import DetachedRun
-from manyhands.scripts.sweep.attempts import AttemptTail, LiveTrial
 from manyhands.scripts.sweep.folder import SweepFolder, TrialRecord
 from manyhands.scripts.sweep.presence import CommandState, estimate_left_s, find_command, has_left
 from manyhands.scripts.sweep.results import SweepResults, TrialReader
 from manyhands.scripts.sweep.settings import Settings, name_trial
 from manyhands.scripts.sweep.standings import SweepStandings
 from manyhands.scripts.sweep.sweep import ScriptSweep
+from manyhands.scripts.sweep.tails import AttemptTail, LiveTrial
 from manyhands.scripts.workspace.snapshot import SWEEP_FILE
 
 #: The largest share of the time that goes into ranking the trials anew.
@@ -55,9 +55,14 @@ class SweepSnapshot:
         """Whether nothing runs the sweep any more."""
         return self.state in ("interrupted", "finished")
 
+    @property
+    def total(self) -> int:
+        """The number of trials, with those that a search has yet to draw."""
+        return self.sweep.grid.size + self.sweep.count_planned()
+
     def count_trials(self) -> dict[str, int]:
         """Return how many trials have each status. Those of a detached sweep may have ended elsewhere."""
-        rest = max(self.sweep.grid.size - self.ended.total() - self.running_count, 0)
+        rest = max(self.total - self.ended.total() - self.running_count, 0)
         others = {"running": self.running_count, "waiting" if self.state == "running" else "missing": rest}
         return {"done": 0, **dict(sorted(self.ended.items())), **others}
 
@@ -84,7 +89,7 @@ class SweepSnapshot:
         ]
         head = [*names, *axes, *metrics, "time", "silent", *["output"] * (not metrics)]
         left = frozenset([*range(len(names)), *[len(head) - 1] * (not metrics)])
-        constant = [name for name in names if len(self.sweep.grid.list_values(name)) == 1]
+        constant = [name for name in names if len(self.sweep.outline.list_values(name)) == 1]
         optional = ("silent", *constant, *metrics[:0:-1], "time", *names[:0:-1])
         remarks = (f"{len(self.running) - max_rows:,} more are running.",) * (len(self.running) > max_rows)
         return Table(head, body, left, remarks, optional_columns=optional)
@@ -94,7 +99,7 @@ class SweepSnapshot:
         return {
             "folder": str(self.folder.shown),
             "state": self.state,
-            "total_trials": self.sweep.grid.size,
+            "total_trials": self.total,
             "counts": self.count_trials(),
             "left_s": self.left_s,
             "remarks": self.remarks,
@@ -134,7 +139,7 @@ class SweepMonitor:
         spools = [SweepFolder(x) for x in folder.path.glob(f".manyhands-sweep-{sweep.id}-*")]
         self._is_ranked &= not reader.scan(*(x.trials for x in (*spools, folder)))
         records = [row.record for row in map(reader.read, self._grid) if row]
-        missing = sweep.grid.size - len(records)
+        missing = sweep.grid.size + sweep.count_planned() - len(records)
         state: SweepState = "running" if command else "interrupted" if missing else "finished"
         running: list[LiveTrial] = []
         count = 0
@@ -175,7 +180,7 @@ class SweepMonitor:
         self._grid: dict[str, Settings] = {name_trial(settings): settings for settings in self._sweep.grid}
         self._stamp = stamp
         self._is_ranked = False
-        if (options := vars(self._sweep) | {"grid": None}) != self._options:
+        if (options := vars(self._sweep) | {"grid": None, "search": None}) != self._options:
             self._options = options
             self._reader = TrialReader(self._sweep)
             self._tails = {}
@@ -211,9 +216,8 @@ class SweepMonitor:
         """Return the attempts that can be seen here, with the most recent output first."""
         paths = (path for folder in folders for path in folder.running.glob("*"))
         metrics = sorted(self._reader.metrics, key=lambda metric: metric.name != self._sweep.objective)
-        origin = next(iter(self._sweep.origins), ".")
         self._tails = {
-            path: self._tails.get(path) or AttemptTail(path, self._grid[path.stem], metrics, origin)
+            path: self._tails.get(path) or AttemptTail(path, self._grid[path.stem], metrics)
             for path in paths
             if path.stem in self._grid and path.stem not in self._reader.places
         }
@@ -237,7 +241,7 @@ class SweepMonitor:
         if not (self._sweep.objective and self._reader.places):
             return None
         is_due = not self._is_ranked and (is_final or now_s >= self._rank_at_s)
-        if self._standings is None or is_due or self._standings.is_final != is_final:
+        if self._standings is None or is_due or self._standings.has_ended != is_final:
             began_s = time.process_time()
             results = SweepResults(self._sweep, self._folder, self._reader)
             self._standings = SweepStandings(self._sweep, results.names, results.sort_by_settings(), is_final=is_final)

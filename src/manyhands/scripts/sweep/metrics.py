@@ -3,6 +3,7 @@
 import dataclasses
 import glob
 import importlib.util
+import itertools
 import os
 import re
 from collections import Counter
@@ -11,7 +12,7 @@ from pathlib import Path
 
 from manyhands.errors import BadInput
 from manyhands.scripts.sweep.curves import MetricCourse, count_readings, trace_course
-from manyhands.scripts.sweep.folder import BEFORE, OUTPUT_FILE
+from manyhands.scripts.sweep.folder import BEFORE, OUTPUT_FILE, PARTS
 from manyhands.scripts.sweep.readings import (
     NUMBER,
     MetricReading,
@@ -20,7 +21,7 @@ from manyhands.scripts.sweep.readings import (
     list_headings,
 )
 from manyhands.scripts.sweep.settings import Settings, fill_words
-from manyhands.scripts.workspace.written import FILES
+from manyhands.scripts.workspace.written import FILES, ROOT
 
 #: What scripts print between a name and its value, also in tables and dictionaries.
 _SEPARATOR = r"""(?:[\s"':=|│]|is\b)+(?:[\w.]+\()?\[*"""
@@ -71,32 +72,47 @@ class TrialMetric:
 
     def read(self, trial: Path, settings: Settings | None = None) -> MetricReading | None:
         """Return the last value in a trial's folder; None if it has none."""
-        return next(self._iter_readings(trial, settings or {}), None)
+        parts = trial, *_list_parts(trial)[::-1]
+        return next((x for part in parts for x in self._iter_readings(trial, part, settings or {})), None)
 
     def read_course(self, trial: Path, settings: Settings) -> MetricCourse:
         """Return all values in a trial's folder, and the last of each epoch or step."""
-        readings = list(self._iter_readings(trial, settings))[::-1]
-        return trace_course(readings, lambda: list_headings(trial / OUTPUT_FILE) if self.pattern else ())
+        closed: list[MetricReading] = []  # of logs that a later attempt has replaced
+        last: list[MetricReading] = []
+        for attempt, part in enumerate([*_list_parts(trial), trial]):
+            own = list(self._iter_readings(trial, part, settings))[::-1]
+            if list(map(_identify, own[: len(last)])) != list(map(_identify, last)):
+                closed += (x._replace(file=f"{PARTS}/{x.attempt + 1}/{x.file}") for x in last)
+                last = []
+            last = [x._replace(attempt=last[n].attempt if n < len(last) else attempt) for n, x in enumerate(own)]
+        return trace_course(closed + last, lambda: list_headings(trial / OUTPUT_FILE) if self.pattern else ())
 
     def read_curve(self, trial: Path, settings: Settings) -> list[MetricReading]:
         """Return the values for a chart. They are counted if their epochs do not rise."""
         points = self.read_course(trial, settings).points
         return count_readings(points) if points and points[-1].stage else points
 
-    def _iter_readings(self, trial: Path, settings: Settings) -> Iterator[MetricReading]:
+    def _iter_readings(self, trial: Path, part: Path, settings: Settings) -> Iterator[MetricReading]:
+        """Yield the values in a trial's own folder or in one of its parts, from the last."""
         if self.pattern is not None:
-            yield from iter_output_readings(trial / OUTPUT_FILE, self.pattern)
+            yield from iter_output_readings(part / OUTPUT_FILE, self.pattern)
             return
-        [pattern] = fill_words(
-            [self.file.replace("{trial}", trial.name)], {n: glob.escape(x) for n, x in settings.items()}
-        )
-        names = glob.glob(pattern, root_dir=trial / FILES, recursive=True, include_hidden=True)
+        # A running attempt's folder has a suffix, and its view still has the user's files.
+        view = os.readlink(trial / FILES) if os.path.islink(trial / FILES) else ""
+        originals = Path(view.removeprefix(ROOT)) if view else trial / BEFORE
+        named = self.file.replace("{trial}", trial.stem if view else trial.name)
+        [pattern] = fill_words([named], {n: glob.escape(x) for n, x in settings.items()})
+        fixed = Path(*itertools.takewhile(lambda x: not re.search(r"[*?\[]", x), Path(pattern).parts[:-1]))
+        # What lies behind one of the project's links has the target's place in the view.
+        top = Path(f"{trial / ROOT}{(originals / fixed).resolve()}") if view and part == trial else part / FILES / fixed
+        found = glob.glob(os.path.relpath(pattern, fixed), root_dir=top, recursive=True, include_hidden=True)
+        names = {str(fixed / name): top / name for name in found}
         last = ""
         for name in sorted(names, key=_split_numbers, reverse=True):
             if last and ("tfevents" not in os.path.basename(name) or os.path.dirname(name) != os.path.dirname(last)):
                 continue
-            readings = iter_file_readings(trial / FILES / name, self.key, name)
-            if (original := trial / BEFORE / name).exists():
+            readings = iter_file_readings(names[name], self.key, name)
+            if (original := originals / name).exists():
                 readings = _leave_out(
                     list(readings), Counter(map(_identify, iter_file_readings(original, self.key, name)))
                 )
@@ -113,6 +129,11 @@ def parse_metrics(texts: Sequence[str]) -> list[TrialMetric]:
         dataclasses.replace(metric, name=text) if metric.key == metric.name and names.count(metric.name) > 1 else metric
         for metric, text in zip(metrics, texts, strict=True)
     ]
+
+
+def _list_parts(trial: Path) -> list[Path]:
+    """Return the folders of the attempts from which a trial has resumed, from the first."""
+    return list(itertools.takewhile(os.path.isdir, (trial / PARTS / str(n) for n in itertools.count(1))))
 
 
 def _leave_out(readings: list[MetricReading], earlier: Counter[str]) -> Iterator[MetricReading]:

@@ -35,6 +35,8 @@ class OpenWatch:
         is_needed = paths and sys.platform == "linux"
         self._events = call_libc("inotify_init1", os.O_NONBLOCK | os.O_CLOEXEC) if is_needed else -1
         self._numbers, self._writing = os.pipe()
+        self._watches: list[int] | None = None
+        self._opened: set[int] = set()
 
     def begin(self) -> None:
         """Watch the files as this process sees them."""
@@ -44,9 +46,11 @@ class OpenWatch:
         os.write(self._writing, struct.pack(f"{len(numbers)}i", *numbers))
 
     def list_opened(self) -> list[str]:
-        """Return the paths that have been opened. Call it once, in a process that ends soon."""
-        os.close(self._writing)
-        numbers, opened = memoryview(os.read(self._numbers, 2**16)).cast("i"), set()
+        """Return the paths that have been opened so far. Call it in a process that ends with the script."""
+        if self._watches is None:
+            os.close(self._writing)
+            self._watches = list(memoryview(os.read(self._numbers, 2**16)).cast("i"))
         with contextlib.suppress(OSError):
-            opened = {x for x, kind, _, _ in struct.iter_unpack("iIII", os.read(self._events, 2**16)) if kind & _OPEN}
-        return [path for path, number in zip(self._paths, numbers, strict=False) if number in opened]
+            events = struct.iter_unpack("iIII", os.read(self._events, 2**16))
+            self._opened.update(number for number, kind, _, _ in events if kind & _OPEN)
+        return [path for path, number in zip(self._paths, self._watches, strict=False) if number in self._opened]

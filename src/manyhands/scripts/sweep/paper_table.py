@@ -121,8 +121,10 @@ class PaperTable:
             sentences.append("Parentheses count the trials that have a value.")
         if self._standings.mean_ranks:
             sentences += [RANK_RULE, *self._standings.list_gaps()]
-        if not self._standings.is_final:
+        if not self._standings.has_ended:
             sentences.append("The sweep has not ended.")
+        if sweep.search and not self._standings.is_confirmed:
+            sentences.append("A search has chosen these settings by these values, which are therefore too good.")
         return " ".join(sentences)
 
     def format_tables(self, max_rows: int) -> list[Table]:

@@ -9,7 +9,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 
 from rich.console import Console
@@ -56,8 +56,16 @@ class SweepProgress(TrialQueue):
         columns = MofNCompleteColumn(), TimeElapsedColumn()
         # Refreshing by itself would take a thread.
         self._bar = ProgressBar(
-            console, len(self.missing), *columns, auto_refresh=False, disable=not console.is_interactive
+            console, self.count_total(), *columns, auto_refresh=False, disable=not console.is_interactive
         )
+
+    def count_total(self) -> int:
+        """Return how many trials this command runs."""
+        return len(self.missing)
+
+    def iter_rounds(self, size: int, should_stop: Callable[[], bool]) -> Iterator[None]:
+        """Yield whenever `missing` has trials for hosts or Slurm. Those of a grid are known at once."""
+        yield
 
     def __enter__(self) -> SweepProgress:
         self._presence.begin()
@@ -83,18 +91,19 @@ class SweepProgress(TrialQueue):
         trial = self._folder.trials / name_trial(record.settings)
         if self._is_owner:
             TrialOutputs(trial).publish(trial.name)
-        if record.status == "done":
+        if record.status != "failed":
             values = [
                 f"{x.name} {format_number(found.value)}"
                 for x in self._metrics
                 if (found := x.read(trial, record.settings))
             ]
-            outcome = ", ".join([f"done in {format_seconds(record.seconds or 0.0)}", *values])
+            verb = "done in" if record.status == "done" else "stopped after"
+            outcome = ", ".join([f"{verb} {format_seconds(record.seconds or 0.0)}", *values])
         else:
             outcome = explain_failure(record, trial)
         settings = format_settings({name: record.settings.get(name, "") for name in self._sweep.grid.names})
         with contextlib.suppress(OSError):
-            sys.stderr.write(escape_controls(f"[{self._ended}/{len(self.missing)}] {settings}: {outcome}") + "\n")
+            sys.stderr.write(escape_controls(f"[{self._ended}/{self.count_total()}] {settings}: {outcome}") + "\n")
         for note in record.notes:
             log.warning("%s", note)
 
@@ -109,7 +118,7 @@ class SweepProgress(TrialQueue):
             self._start_page_writer()
         parts = [f"{running} running", *[f"{self._failed} failed"] * bool(self._failed)]
         if self._ended and running:
-            waiting = len(self.missing) - self._ended - running
+            waiting = self.count_total() - self._ended - running
             left_s = estimate_left_s(self._total_s / self._ended, [None] * running, waiting)
             parts.append(f"about {timedelta(seconds=round(left_s))} left")
         with contextlib.suppress(OSError):

@@ -42,6 +42,8 @@ class MetricReading(NamedTuple):
     wording: str = ""
     #: How often the epochs have begun anew before it.
     stage: int = 0
+    #: How often the trial has been interrupted before it.
+    attempt: int = 0
 
 
 class EpochHeading(NamedTuple):

@@ -3,7 +3,7 @@
 import dataclasses
 import os
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
@@ -13,9 +13,9 @@ from manyhands._internal.host_paths import get_host_path
 from manyhands.launch.hosts.channel import CHUNK_B, HostMessage, keep_in_flight
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.launch.hosts.job import HostJob
-from manyhands.scripts.sweep.folder import SweepFolder, TrialRecord
+from manyhands.scripts.sweep.folder import SweepFolder, TrialRecord, UnfinishedAttempt
 from manyhands.scripts.sweep.publication import OUTPUTS_FILE
-from manyhands.scripts.sweep.spool import MAX_OFFERED
+from manyhands.scripts.sweep.spool import MAX_OFFERED, list_attempt
 from manyhands.scripts.sweep.sweep import ScriptSweep
 
 #: Files arrive in folders of this prefix, which a killed command leaves behind.
@@ -76,16 +76,33 @@ class RemoteSpool:
             self._call("reset", sweep=self._sweep.as_dict())
         self._is_reset = not (is_running or given)
         numbers = self._call("withdraw", count=withdrawn) if withdrawn else []
+        for name in filter(lambda x: (self._folder.paused / x).is_dir(), map(self._sweep.name, given)):
+            self._send_paused(name)
         if given:
             self._call("give", numbers=given)
         if given and not is_running:
             self._start_runner()
         while True:
-            state = self._call("describe")
+            state = self._call("describe", is_running=is_running or bool(given))
             for attempt in (ended := state.pop("ended")):
                 self._fetch(attempt)
             if len(ended) < MAX_OFFERED:
                 return SpoolState(is_running or bool(given), withdrawn=numbers, **{"limit": self.slots, **state})
+
+    def _send_paused(self, name: str) -> None:
+        """Give the host a copy of the attempt from which a trial resumes."""
+        listing = list_attempt(top := (self._folder.paused / name).resolve())
+
+        def send_chunks() -> Iterator[Future[HostMessage]]:
+            for path, (size_B, *_) in listing["files"].items():
+                with open(top / path, "rb") as file:
+                    for offset in range(0, size_B or 1, CHUNK_B):
+                        yield self._request("write_chunk", path=path, offset=offset, data=file.read(CHUNK_B))
+
+        for answer in keep_in_flight(send_chunks()):
+            self.host.wait(answer)
+        if listing["files"]:
+            self._call("take_paused", name=name, listing=listing)
 
     def _start_runner(self) -> None:
         self.host.call(
@@ -112,6 +129,8 @@ class RemoteSpool:
                 self._copy(attempt, target)
             if not self.host.is_in_place:
                 (target / OUTPUTS_FILE).unlink(missing_ok=True)  # a host decides nothing about where files go
+                if note := UnfinishedAttempt.read(target):
+                    dataclasses.replace(note, is_remote=True).store(target)
             if record := self._folder.settle(target):
                 self._deliver(record)
         if not self._is_here:
@@ -128,10 +147,10 @@ class RemoteSpool:
         listing = self._call("list_files", attempt=attempt)
         answers = keep_in_flight(
             self._request("read_chunk", path=f"{attempt}/{name}", offset=offset)
-            for name, (size_B, _) in listing["files"].items()
+            for name, (size_B, *_) in listing["files"].items()
             for offset in range(0, size_B, CHUNK_B)
         )
-        for name, (size_B, mode) in listing["files"].items():
+        for name, (size_B, mode, modified_ns) in listing["files"].items():
             with open(self._place(target, name), "xb") as file:
                 for _ in range(0, size_B, CHUNK_B):
                     file.write(self.host.wait(next(answers))["data"])
@@ -139,6 +158,7 @@ class RemoteSpool:
                     raise HostProblem(self.host.name, f"{self._path}/{attempt}/{name} changed while it was fetched.")
                 file.flush()
                 os.fchmod(file.fileno(), mode & 0o777)
+                os.utime(file.fileno(), ns=(modified_ns, modified_ns))  # by which scripts find their last checkpoint
                 os.fsync(file.fileno())  # the host is about to remove its copy
         for name, link in listing["links"].items():
             # One that leads out of the trial would mean another file here.

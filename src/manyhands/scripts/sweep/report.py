@@ -57,16 +57,22 @@ class SweepReport:
         self._compared = [name for name in results.names if name not in sweep.mean_over]
         self._paper_table = PaperTable(sweep, standings, results.metrics) if sweep.objective else None
         if sweep.objective:
-            results.rows = self._rows = [
-                row
-                for contest in standings.contests
-                for row in sorted(
-                    contest.rows, key=lambda x: (not x.is_comparable, rank_value(sweep, x.values[sweep.objective]))
-                )
-            ]
+            parts = {key: n for n, key in enumerate(dict.fromkeys(map(self._get_part, self._rows)))}
+            results.rows = self._rows = sorted(
+                self._rows,
+                key=lambda x: (
+                    parts[self._get_part(x)],
+                    not x.is_comparable,
+                    x.record.status == "stopped",
+                    rank_value(sweep, x.values[sweep.objective]),
+                ),
+            )
         self._done = [row for row in self._rows if row.record.status == "done"]
         ranked = [row for contest in standings.contests for x in contest.ranking.settings for row in x.rows]
         self._summary = self._summarize(self._compared, ranked)
+
+    def _get_part(self, row: TrialRow) -> tuple[str, ...]:
+        return tuple(row.record.settings[name] for name in self._sweep.per)
 
     def _summarize(self, names: Sequence[str], rows: Sequence[TrialRow]) -> SweepSummary:
         summary = SweepSummary(names, [metric.name for metric in self._results.metrics])
@@ -124,11 +130,14 @@ class SweepReport:
             row_statuses=tuple(row[len(names)] for row in body),
         )
         title = f"Mean ± standard deviation over {' and '.join(self._sweep.mean_over)}"
-        return [trials, self._summary.format_table(title, max_rows)] if self._sweep.mean_over else [trials]
+        is_repeated = not self._sweep.search or any(x.trials > 1 for x in self._summary.groups.values())
+        return (
+            [trials, self._summary.format_table(title, max_rows)] if self._sweep.mean_over and is_repeated else [trials]
+        )
 
     def _count_trials(self) -> str:
         if self._live:
-            return f"{format_count(self._sweep.grid.size, 'trial')}: {self._live.format_progress()}."
+            return f"{format_count(self._live.total, 'trial')}: {self._live.format_progress()}."
         statuses = Counter(row.record.status for row in self._rows)
         counts = ", ".join(f"{count:,} {status}" for status, count in sorted(statuses.items()))
         earlier = len(self._rows) - self._sweep.grid.size
@@ -155,6 +164,11 @@ class SweepReport:
             findings.append(
                 f"The code or its configuration has changed{names}: {format_count(len(changes), 'trial')} ran before "
                 f"that{left_out}. Add --again to run the outdated trials anew."
+            )
+        if resumed := sum(bool(row.record.resumes) for row in self._rows):
+            findings.append(
+                f"{format_count(resumed, 'trial')} went on from the files of an interrupted attempt. If the script "
+                "takes such files for a finished training, use --rerun."
             )
         if len({row.record.threads for row in self._done}) > 1:
             findings.append("The trials ran with different numbers of threads, which changes their rounding.")
@@ -235,6 +249,8 @@ class SweepReport:
         sweep, results = self._sweep, self._results
         has_means = bool(sweep.mean_over and self._compared)
         plotted = self._summary if has_means else self._summarize(results.names, self._rows[:MAX_PAGE_ROWS])
+        if sweep.search:  # the summary may have only its leaders
+            plotted = self._summarize(self._compared, self._done)
         found = [metric for metric in results.metrics if metric.name in results.reader.sources]
         found.sort(key=lambda metric: metric.name != sweep.objective)
         columns = [results.metrics.index(metric) for metric in found] or [-1]

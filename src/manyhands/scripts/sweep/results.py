@@ -102,7 +102,8 @@ class TrialReader:
     def _read(self, trial: Path, record: TrialRecord) -> TrialRow:
         reason = explain_failure(record, trial) if record.status == "failed" else record.reason
         row = TrialRow(trial.name, dataclasses.replace(record, reason=reason, inputs={}), {})
-        readings = {x.name: x.read(trial, record.settings) if record.status == "done" else None for x in self.metrics}
+        has_values = record.status in ("done", "stopped")
+        readings = {x.name: x.read(trial, record.settings) if has_values else None for x in self.metrics}
         if record.status == "done":
             row.change = self._version.find_change(record)
             known, inputs = self._outdated_inputs, {"": record.checksum.partition("-")[0], **record.inputs}
@@ -155,10 +156,10 @@ class SweepResults:
         self.reader = reader
         self.metrics = reader.metrics
         found = list(map(self._read, sweep.grid))
-        self.is_complete = all(row.record.status == "done" for _, row in found)
+        self.is_complete = not sweep.count_planned() and all(sweep.has_finished(row.record.status) for _, row in found)
         others = filter(None, map(reader.read, sorted(reader.places.keys() - {row.name for _, row in found})))
         found += [(row.record.settings, row) for row in others if row.name == name_trial(row.record.settings)]
-        self.names = list(dict.fromkeys(name for settings, _ in found for name in settings))
+        self.names = list(dict.fromkeys([*sweep.grid.names, *(name for settings, _ in found for name in settings)]))
         self.rows = [self._align(settings, row) for settings, row in found]
         if len(self.rows) > sweep.grid.size:
             self.rows = self.sort_by_settings()

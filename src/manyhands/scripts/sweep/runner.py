@@ -17,12 +17,20 @@ from typing import Any
 from manyhands.errors import ManyhandsError
 from manyhands.launch.supervision.processes import signal_processes
 from manyhands.launch.supervision.signals import handle_signals
-from manyhands.scripts.sweep import capacity
-from manyhands.scripts.sweep.ending import WARNINGS
-from manyhands.scripts.sweep.folder import SweepFolder, TrialRecord, read_record
+from manyhands.scripts.sweep import capacity, gpus
+from manyhands.scripts.sweep.ending import GIVE_UP, WARNINGS
+from manyhands.scripts.sweep.folder import (
+    OUTPUT_FILE,
+    RESULT_FILE,
+    UNFINISHED_FILE,
+    SweepFolder,
+    TrialRecord,
+    read_record,
+    read_stamps,
+)
 from manyhands.scripts.sweep.keeper import TrialKeeper
 from manyhands.scripts.sweep.settings import format_settings
-from manyhands.scripts.sweep.slots import TrialSlot, expects_gpu, list_gpus, reserve_slot
+from manyhands.scripts.sweep.slots import TrialSlot, reserve_slot
 from manyhands.scripts.sweep.sweep import ScriptSweep
 from manyhands.scripts.workspace.written import collect_files
 
@@ -31,6 +39,8 @@ log = logging.getLogger(__name__)
 TICK_S = 0.1
 #: The shortest pause between two measurements of memory, and the largest fraction of the time that they take.
 MEASURE_EVERY_S, MEASURE_LOAD = 0.25, 0.01
+#: The same for a query of the GPUs.
+QUERY_EVERY_S, QUERY_LOAD = 0.5, 0.2
 #: The number of kills at which a trial fails. The last of these attempts has the machine's memory to itself.
 MAX_KILLS = 3
 #: The shortest pause between two announcements of a new limit, since the free memory wavers.
@@ -51,6 +61,10 @@ class TrialQueue:
         """Return how many trials there are to take."""
         return len(self._numbers)
 
+    def should_give_up(self, number: int, attempt: Path) -> bool:
+        """Return whether a running trial should end now, and count as stopped."""
+        return False
+
     def note_result(self, record: TrialRecord) -> None:
         """Take a result that has been stored."""
 
@@ -69,6 +83,8 @@ class _RunningTrial:
     peak_B: int = 0
     is_stopped: bool = False
     is_warned: bool = False
+    #: The most trials that have had its GPU at one time.
+    sharers: int = 1
 
     def send(self, number: int) -> None:
         self.is_warned |= number in WARNINGS
@@ -85,17 +101,19 @@ class TrialRunner:
         self._folder = folder
         self._queue = queue
         self._first_slot = task or 0
-        self._gpus = list_gpus(sweep.gpus, takes_all=task is not None and "SLURM_JOB_GPUS" in os.environ)
+        self._gpus = gpus.list_gpus(sweep.gpus, takes_all=task is not None and "SLURM_JOB_GPUS" in os.environ)
         self._keeper = TrialKeeper(sweep, folder, is_task=task is not None)
-        expected = bool(self._gpus) and (bool(sweep.gpus) or expects_gpu(sweep))
+        expected = bool(self._gpus) and (bool(sweep.gpus) or gpus.expects_gpu(sweep))
         self._capacity = capacity.TrialCapacity(
             sweep.threads, sweep.at_once, gpu_slots=len(self._gpus), expected=expected
         )
+        may_share = self._gpus and sweep.gpus is None and sweep.at_once is None
+        self._sharing = gpus.GpuSharing(gpus.measure_loads(), with_mps=gpus.has_mps()) if may_share else None
         self._running: dict[int, _RunningTrial] = {}  # by slot, the youngest last
         self._again: list[int] = []
         self._kills: Counter[int] = Counter()
         self._problem = ""
-        self._measure_at = self._explain_at = -math.inf
+        self._measure_at = self._query_at = self._explain_at = -math.inf
         self._explained = 0
         self._stop_signal = signal.SIGINT
 
@@ -130,6 +148,10 @@ class TrialRunner:
                     for key, _ in selector.select(TICK_S):
                         self._finish(self._running.pop(key.data))
                 self._watch_memory()
+                self._watch_gpus()
+                for trial in self._running.values():
+                    if not trial.is_stopped and self._queue.should_give_up(trial.number, trial.attempt):
+                        trial.send(GIVE_UP)
         finally:
             for trial in self._running.values():
                 trial.link.close()
@@ -169,6 +191,9 @@ class TrialRunner:
                 self._problem = f"The trial {self._describe(number)} cannot be started: {e}"
                 return
             self._running[index] = _RunningTrial(number, attempt, pid, link, slot, time.monotonic())
+            sharers = [trial for trial in self._running.values() if slot.gpus and trial.slot.gpus == slot.gpus]
+            for trial in sharers:
+                trial.sharers = max(trial.sharers, len(sharers))
 
     def _finish(self, trial: _RunningTrial) -> None:
         problem = ""
@@ -179,13 +204,37 @@ class TrialRunner:
             signal_processes(capacity.list_sessions([trial.pid])[trial.pid], "SIGKILL")
         if problem:
             self._problem = f"The trial {self._describe(trial.number)} cannot be run or stored: {problem}"
-        elif read_record(trial.attempt) is None:
+        elif (record := read_record(trial.attempt)) is None:
             self._try_again(trial)
+        elif record.status == "failed" and record.exit_code and record.reason.startswith(("exited", "was ")):
+            self._excuse(trial, record)
         if record := self._folder.settle(trial.attempt):
             self._capacity.note_peak(trial.peak_B or record.peak_memory_B or 0, is_settled=record.status == "done")
+            if record.has_own_gpus:
+                self._capacity.note_own_gpus()
             if self._sweep.gpus is None and record.status == "done" and record.has_used_gpu is not None:
                 self._capacity.note_gpu(has_used=record.has_used_gpu)
             self._queue.note_result(record)
+
+    def _excuse(self, trial: _RunningTrial, record: TrialRecord) -> None:
+        """Let a failed trial run again if the cause may be its neighbors on a GPU, or a half-written checkpoint."""
+        sharers = self._capacity.limit if record.has_own_gpus else trial.sharers
+        if self._sharing and sharers > 1 and gpus.has_failed_on_gpu(trial.attempt / OUTPUT_FILE):
+            cause = "has failed on a shared GPU, and starts again with fewer beside it"
+            self._sharing.note_failure(sharers)
+            self._capacity.gpu_share = self._sharing.share
+            self._capacity.note_gpu(has_used=True)
+            if record.has_own_gpus:
+                self._capacity.note_own_gpus()
+        elif record.resumes:
+            cause = "has failed with the files of its interrupted attempt, and starts again without them"
+            (trial.attempt / UNFINISHED_FILE).unlink(missing_ok=True)
+            self._folder.forget_paused(self._sweep.name(trial.number))
+        else:
+            return
+        log.warning("the trial %s %s", self._describe(trial.number), cause)
+        (trial.attempt / RESULT_FILE).unlink()
+        self._again.append(trial.number)
 
     def _try_again(self, trial: _RunningTrial) -> None:
         self._kills[trial.number] += not (trial.is_stopped or trial.is_warned)
@@ -195,7 +244,7 @@ class TrialRunner:
                 cause = "may have ended early at a signal" if trial.is_warned else "was killed"
                 log.warning("the trial %s %s, and starts again", self._describe(trial.number), cause)
         else:
-            collect_files(trial.attempt, {}, {})
+            collect_files(trial.attempt, read_stamps(trial.attempt), {})
             reason = f"was killed {MAX_KILLS} times, as happens when memory runs out"
             TrialRecord(settings=self._sweep.grid[trial.number], status="failed", reason=reason).store(trial.attempt)
 
@@ -213,6 +262,15 @@ class TrialRunner:
         if self._capacity.is_exhausted and len(trials) > 1 and not any(trial.is_stopped for trial in trials):
             log.warning("memory is running out, so the trial %s starts again later", self._describe(trials[-1].number))
             trials[-1].send(signal.SIGKILL)
+
+    def _watch_gpus(self) -> None:
+        if self._sharing is None or (began := time.monotonic()) < self._query_at:
+            return
+        self._sharing.note_loads(gpus.measure_loads(), Counter(trial.slot.gpus for trial in self._running.values()))
+        self._query_at = began + max(QUERY_EVERY_S, (time.monotonic() - began) / QUERY_LOAD)
+        if self._capacity.gpu_share != self._sharing.share:
+            self._capacity.gpu_share = self._sharing.share
+            self._explain_at = began
 
     def _describe(self, number: int) -> str:
         return format_settings(self._sweep.grid[number])

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from manyhands._internal import files
 from manyhands._internal.cache import hash_key
@@ -27,6 +28,7 @@ _PLACEHOLDER = re.compile(rf"\{{(\{{\*?{_NAME}\}})\}}|(?<!\$)\{{(?:(?<=^\{{)\*(?
 _OPTION = re.compile(r"--?[A-Za-z]")
 #: An option, or an override as Hydra and OmegaConf take it.
 _OVERRIDE = re.compile(r"--?[A-Za-z]|[+~]{0,2}[A-Za-z_][\w./@]*=")
+_IN_FILE = re.compile(r"(.+?\.(?:ya?ml|json|toml)):(.+)")
 _MAX_NAME_LENGTH = 80
 _EMPTY = '""'
 
@@ -49,6 +51,21 @@ class SettingsGrid:
         self.names = [name for table in tables for name in table.names]
         self.size = math.prod(len(table.rows) for table in tables)
 
+    def append(self, settings: Settings) -> None:
+        """Add a trial to a grid that is a single table, as that of a search is. The others keep their numbers."""
+        [table] = self.tables
+        self.tables = [SettingsTable(table.names, [*table.rows, [settings[name] for name in table.names]])]
+        self.size += 1
+
+    def as_list(self) -> list[dict[str, Any]]:
+        """Return the tables as values for JSON."""
+        return list(map(vars, self.tables))
+
+    @classmethod
+    def from_list(cls, tables: Sequence[Mapping[str, Any]]) -> SettingsGrid:
+        """Return the grid of `as_list`."""
+        return cls([SettingsTable(**table) for table in tables])
+
     def __getitem__(self, number: int) -> Settings:
         values: list[str] = []
         for table in reversed(self.tables):
@@ -70,8 +87,8 @@ class SettingsGrid:
         patterns = {name: _OVERRIDE if "" in own else _OPTION for name, own in values.items()}
         return [name for name, own in values.items() if any(own) and all(map(patterns[name].match, filter(None, own)))]
 
-    def check(self, words: Sequence[str]) -> None:
-        """Raise `BadInput` unless the grid fits a command line."""
+    def check(self, words: Sequence[str], in_files: Collection[str] = ()) -> None:
+        """Raise `BadInput` unless the grid fits a command line, apart from the settings ``in_files``."""
         _check_size(self.size)
         used = list_placeholders(words)
         for name, count in Counter(self.names).items():
@@ -84,14 +101,26 @@ class SettingsGrid:
                 f"{{{unknown}}} is not among the settings ({', '.join(self.names)}). Add --over {unknown}=VALUES "
                 f"before the script, or write {{{{{unknown}}}}} to pass the braces on."
             )
-        if unused := min(set(self.names) - used - {REPEAT}, default=""):
+        if unused := min(set(self.names) - used - {REPEAT, *in_files}, default=""):
             raise BadInput(
-                f"The setting {unused} would not reach the script. Put {{{unused}}} among its arguments. To run the "
-                f"same command several times, use --over {REPEAT}=1..5."
+                f"The setting {unused} would not reach the script. Put {{{unused}}} among its arguments, or "
+                f"name its file, as in config.yaml:{unused}. To run the same command several times, use --over "
+                f"{REPEAT}=1..5."
             )
         for name in {*self.list_switches(), *(x for x in self.names if f"{{*{x}}}" in words)}:
             for value in self.list_values(name):
                 _split_value(value)
+
+
+def split_name(text: str) -> tuple[str, list[str]]:
+    """Return the name of a setting, and the file and the key that hold it, if any.
+
+    >>> split_name("conf/a.yaml:optim.lr"), split_name("lr")
+    (('optim.lr', ['conf/a.yaml', 'optim.lr']), ('lr', []))
+    """
+    if found := _IN_FILE.fullmatch(text):
+        return re.sub(r"[^\w.-]+|^(?=[\d.-])", "_", found[2]), [os.path.expanduser(found[1]), found[2]]
+    return text, []
 
 
 def parse_values(text: str, option: str = "--over") -> SettingsTable:
@@ -205,13 +234,14 @@ def select_trials(grid: SettingsGrid, texts: Sequence[str]) -> set[str]:
     """Return the names of the trials that the values of ``--rerun`` choose. Raises `BadInput`."""
     names = {name_trial(settings): settings for settings in grid} if texts else {}
     tables = [parse_values(text, "--rerun") for text in texts if "=" in text]
-    wanted = {table.names[0]: {value for (value,) in table.rows} for table in tables}
+    wanted = {split_name(table.names[0])[0]: {value for (value,) in table.rows} for table in tables}
     chosen = set(names) if "all" in texts else {os.path.basename(x.rstrip("/")) for x in texts if "=" not in x}
     matching = {name for name, own in names.items() if wanted and all(own.get(x) in wanted[x] for x in wanted)}
     if chosen - names.keys() or (wanted and not matching):
+        first = next(iter(grid), {grid.names[0]: "1"})
         raise BadInput(
             f"--rerun {' '.join(texts)} is no trial of this command. Give values, as in {grid.names[0]}="
-            f"{grid[0][grid.names[0]]}, a trial's name, such as {name_trial(grid[0])}, or all."
+            f"{first[grid.names[0]]}, a trial's name, such as {name_trial(first)}, or all."
         )
     return chosen | matching
 

@@ -164,6 +164,7 @@ def run_task(path: str) -> None:
     os.environ.update(sweep.variables)
     task = int(os.environ["SLURM_ARRAY_TASK_ID"])
     numbers = json.loads((folder.path / _TASKS_FILE).read_bytes())[task]
+    folder.settle_leftovers(set(map(sweep.name, numbers)))
     queue = TrialQueue([n for n in numbers if folder.get_record(sweep.grid[n]).status == "missing"])
     with catch_stop() as should_stop:
         TrialRunner(sweep, folder, queue, task=task).run(should_stop)

@@ -22,12 +22,26 @@ from manyhands.errors import ManyhandsError
 from manyhands.launch.hosts.channel import CHUNK_B
 from manyhands.launch.supervision.signals import catch_stop
 from manyhands.scripts.sweep.folder import SweepFolder
+from manyhands.scripts.sweep.presence import CommandPresence
 from manyhands.scripts.sweep.runner import TrialQueue, TrialRunner
 from manyhands.scripts.sweep.sweep import ScriptSweep
 
 #: The most attempts that are offered at a time.
 MAX_OFFERED = 64
 _NUMBER_B = array.array("I").itemsize
+_ARRIVING = "arriving"
+
+
+def list_attempt(top: Path) -> dict[str, Any]:
+    """Return the size, permissions and time of each file of an attempt, and the target of each link."""
+    files, links = {}, {}
+    for folder, folders, names in os.walk(top):
+        for path in (Path(folder, name) for name in (*folders, *names)):
+            if stat.S_ISLNK((status := path.lstat()).st_mode):
+                links[str(path.relative_to(top))] = os.readlink(path)
+            elif stat.S_ISREG(status.st_mode):
+                files[str(path.relative_to(top))] = status.st_size, stat.S_IMODE(status.st_mode), status.st_mtime_ns
+    return {"files": files, "links": links}
 
 
 class TrialSpool(TrialQueue):
@@ -80,27 +94,47 @@ class TrialSpool(TrialQueue):
         """Empty the queue, and settle what the last runner has left. None may be at work."""
         self.folder.store(ScriptSweep.from_dict(sweep))
         self.folder.settle_leftovers()
+        shutil.rmtree(self.folder.path / _ARRIVING, ignore_errors=True)
         (self.folder.path / "queue").write_bytes(b"")
         self._state_file.write_text("{}")
 
-    def describe(self) -> dict[str, Any]:
-        """Return the runner's state, how many trials wait, and some attempts that have ended."""
+    def describe(self, is_running: bool) -> dict[str, Any]:
+        """Return the runner's state, how many trials wait, and some attempts that have ended.
+
+        While the runner ``is_running``, it keeps those from which it may resume.
+        """
         state, ended = json.loads(self._state_file.read_bytes()), list[str]()
         for folder in self.folder.trials, self.folder.earlier:
             with os.scandir(folder) as entries:
-                ended += (f"{folder.name}/{entry.name}" for entry in itertools.islice(entries, MAX_OFFERED))
+                offered = (x for x in entries if not (is_running and self._is_paused(Path(x))))
+                ended += (f"{folder.name}/{entry.name}" for entry in itertools.islice(offered, MAX_OFFERED))
         return {**state, "waiting": self.count_waiting(), "ended": ended}
 
+    def _is_paused(self, attempt: Path) -> bool:
+        return (self.folder.paused / attempt.stem).resolve() == attempt
+
     def list_files(self, attempt: str) -> dict[str, Any]:
-        """Return the size and permissions of each file of an attempt, and the target of each link."""
-        top, files, links = self.folder.path / attempt, {}, {}
-        for folder, folders, names in os.walk(top):
-            for path in (Path(folder, name) for name in (*folders, *names)):
-                if stat.S_ISLNK((status := path.lstat()).st_mode):
-                    links[str(path.relative_to(top))] = os.readlink(path)
-                elif stat.S_ISREG(status.st_mode):
-                    files[str(path.relative_to(top))] = status.st_size, stat.S_IMODE(status.st_mode)
-        return {"files": files, "links": links}
+        """Return the files and links of an attempt."""
+        return list_attempt(self.folder.path / attempt)
+
+    def write_chunk(self, path: str, offset: int, data: bytes = b"") -> None:
+        """Write a part of a file of an interrupted attempt, which `take_paused` completes."""
+        (target := self.folder.path / _ARRIVING / path).parent.mkdir(parents=True, exist_ok=True)
+        with open(target, "r+b" if offset else "wb") as file:
+            os.pwrite(file.fileno(), data, offset)
+
+    def take_paused(self, name: str, listing: Mapping[str, Any]) -> None:
+        """Let a trial resume from the files that have arrived."""
+        top = self.folder.path / _ARRIVING
+        for path, (_, mode, modified_ns) in listing["files"].items():
+            (top / path).chmod(mode)
+            os.utime(top / path, ns=(modified_ns, modified_ns))
+        for path, link in listing["links"].items():
+            (top / path).parent.mkdir(parents=True, exist_ok=True)
+            (top / path).symlink_to(link)
+        self.folder.forget_paused(name)
+        self.folder.paused.mkdir(exist_ok=True)
+        top.rename(self.folder.paused / name)
 
     def read_chunk(self, path: str, offset: int) -> bytes:
         """Return a part of a file."""
@@ -137,6 +171,7 @@ def main(arguments: list[str]) -> int:
         sweep = spool.folder.read()
         for path in sweep.shared:
             os.makedirs(os.path.dirname(path) or os.curdir, exist_ok=True)
+        CommandPresence(spool.folder).begin()
         with catch_stop() as should_stop:
             TrialRunner(sweep, spool.folder, spool).run(should_stop)
     except (ManyhandsError, OSError) as e:

@@ -34,14 +34,35 @@ def identify(setting: RankedSetting) -> Contender:
     return tuple(setting.settings.values())
 
 
+def _leave_out_stopped(sweep: ScriptSweep, rows: Sequence[TrialRow]) -> Sequence[TrialRow]:
+    """Return the rows of the settings of which a search has stopped no trial, if there are any."""
+
+    def get_setting(row: TrialRow) -> Contender:
+        return tuple(x for name, x in row.record.settings.items() if name not in sweep.mean_over)
+
+    stopped = {get_setting(row) for row in rows if row.record.status == "stopped"}
+    return [row for row in rows if get_setting(row) not in stopped] or rows if stopped else rows
+
+
 class SweepStandings:
-    """The verdict on a sweep's rows. Unless it ``is_final``, it names leaders and calls none best."""
+    """The verdict on a sweep's rows. Unless it ``is_final``, it names leaders and calls none best.
+
+    A search has chosen its leaders by their values, so only their trials on fresh seeds can make one best.
+    """
 
     def __init__(
         self, sweep: ScriptSweep, names: Sequence[str], rows: Sequence[TrialRow], *, is_final: bool = True
     ) -> None:
         self._sweep = sweep
-        self.is_final = is_final
+        fresh = [row for row in rows if sweep.search and sweep.search.is_confirmation(row.record.settings)]
+        if not any(row.counts for row in fresh):
+            fresh = []
+        rows = fresh or _leave_out_stopped(sweep, [row for row in rows if not self._is_fresh(row)])
+        self.is_confirmed = bool(fresh)
+        self.has_ended = is_final
+        self.is_final = is_final and (
+            sweep.search is None or (self.is_confirmed and all(x.record.status != "missing" for x in fresh))
+        )
         self.names = [name for name in names if name not in sweep.per]
         self.compared = [name for name in self.names if name not in sweep.mean_over]
         groups: dict[tuple[str, ...], list[TrialRow]] = defaultdict(list)
@@ -61,6 +82,10 @@ class SweepStandings:
         #: The lowest comes first.
         self.mean_ranks = self._average_ranks() if sweep.per and len(self.contenders) > 1 else {}
 
+    def _is_fresh(self, row: TrialRow) -> bool:
+        search = self._sweep.search
+        return search is not None and row.record.settings.get(search.seed) in search.fresh_seeds
+
     def _average_ranks(self) -> dict[Contender, float]:
         ranks: dict[Contender, list[float]] = {contender: [] for contender in self.contenders}
         for contest in self.contests:
@@ -78,6 +103,16 @@ class SweepStandings:
 
     def conclude(self) -> list[str]:
         """Return the sentences about the whole sweep."""
+        if (search := self._sweep.search) is None:
+            return self._conclude_ranking()
+        lines = self._conclude_ranking() if self.mean_ranks or not self._sweep.per else []
+        if self.is_confirmed:
+            seeds = f"{search.seed}={search.fresh_seeds[0]}..{search.fresh_seeds[-1]}"
+            return [*lines, f"Only the search's leaders are compared, on {seeds}, by which they were not chosen."]
+        advice = " Add --confirm 5 to compare the leaders on fresh seeds." * (not search.fresh_seeds)
+        return [*lines, f"A search favors lucky trials, so a leader's value is too good.{advice}"]
+
+    def _conclude_ranking(self) -> list[str]:
         if not self._sweep.per:
             return self.contests[0].ranking.explain(is_final=self.is_final)
         if len(self.contenders) < 2:
@@ -140,12 +175,12 @@ class SweepStandings:
             return {}
         verdict = self.explain(len(self.contests))
         if not self._sweep.per:
-            return {"best": self.contests[0].ranking.as_dict(), "verdict": verdict}
+            return {**self._describe_first(self.contests[0]), "verdict": verdict}
         left_out = {id(contest) for contest in self._left_out}
         per = [
             {
                 "settings": contest.settings,
-                "best": contest.ranking.as_dict() if len(self.contenders) > 1 else None,
+                **(self._describe_first(contest) if len(self.contenders) > 1 else {"best": None}),
                 "verdict": contest.ranking.explain(is_final=self.is_final) if len(self.contenders) > 1 else [],
                 "is_ranked": bool(self.mean_ranks) and id(contest) not in left_out,
             }
@@ -153,3 +188,7 @@ class SweepStandings:
         ]
         ranks = [{"settings": self._name(x), "mean_rank": rank} for x, rank in self.mean_ranks.items()]
         return {"best": None, "verdict": verdict, "per": per, "mean_ranks": ranks}
+
+    def _describe_first(self, contest: SweepContest) -> dict[str, Any]:
+        first = contest.ranking.as_dict()
+        return {"best": None, "leader": first} if self._sweep.search and not self.is_final else {"best": first}

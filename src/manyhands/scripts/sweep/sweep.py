@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from manyhands._internal import local_imports
+from manyhands._internal.cache import hash_key
 from manyhands.launch.hosts.job import iter_path_candidates
-from manyhands.scripts.sweep.settings import Settings, SettingsGrid, SettingsTable, fill_words, name_trial
+from manyhands.scripts.sweep.settings import Settings, SettingsGrid, fill_words, name_trial
+from manyhands.scripts.sweep.space import SearchSpace
 from manyhands.scripts.workspace.snapshot import CODE_SUFFIXES
 
 #: Those of the files among the arguments that a stored checksum covers.
@@ -29,7 +31,13 @@ class ScriptSweep:
     #: The script, module or command, and its arguments with their placeholders.
     words: Sequence[str]
     is_module: bool = False
+    #: For a search, the trials that it has added so far.
     grid: SettingsGrid
+    search: SearchSpace | None = None
+    #: For each setting that lies in a configuration, its file, which may have placeholders, and its key there.
+    keys: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
+    #: How often ``--rerun`` has named a trial. An attempt resumes only from one that has had the same count.
+    reruns: Mapping[str, int] = dataclasses.field(default_factory=dict)
     #: The files of `list_code`, and their `hash_code` at the last start.
     code: Sequence[str] = ()
     checksum: str = ""
@@ -70,6 +78,19 @@ class ScriptSweep:
     #: On a host, the copy of each path that leads out of the current folder.
     relocated: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
+    @property
+    def outline(self) -> SettingsGrid:
+        """A grid that has each value which may name a file, also before a search has begun."""
+        return self.grid if self.search is None else self.search.outline
+
+    def count_planned(self) -> int:
+        """Return about how many trials a search has yet to add to the grid."""
+        return 0 if self.search is None else self.search.count_planned()
+
+    def has_finished(self, status: str) -> bool:
+        """Return whether a trial with this status need not run again. One that a search has stopped must, in a grid."""
+        return status == "done" or (status == "stopped" and self.search is not None)
+
     def name(self, number: int) -> str:
         """Return the name of a trial of the grid."""
         return name_trial(self.grid[number])
@@ -78,19 +99,34 @@ class ScriptSweep:
         """Return the command line of a trial."""
         return fill_words(self.words, settings, self.switches, **late_values)
 
+    def list_edits(self, settings: Settings) -> dict[str, dict[str, str]]:
+        """Return a trial's values in configurations, by file and key."""
+        edits: dict[str, dict[str, str]] = {}
+        for name, (file, key) in self.keys.items():
+            if name in settings:
+                edits.setdefault(fill_words([file], settings)[0], {})[key] = settings[name]
+        return edits
+
+    def count_reruns(self, settings: Settings) -> int:
+        """Return how often ``--rerun`` has named a trial."""
+        return self.reruns.get(name_trial(settings), 0)
+
     def hash_trial(self, settings: Settings) -> str:
-        """Return the checksum of the code, and of those configurations that a trial's arguments name."""
-        named = _list_named(self.fill(settings), _CONFIGURATION_SUFFIXES)
-        return "-".join([self.checksum, *filter(None, map(self.configurations.get, named))])
+        """Return the checksum of the code, and of those configurations that a trial's arguments or settings name."""
+        edits = self.list_edits(settings)
+        named = [*_list_named(self.fill(settings), _CONFIGURATION_SUFFIXES), *sorted(edits)]
+        places = [hash_key(ascii(sorted((x, sorted(keys)) for x, keys in edits.items())), 12)] * bool(edits)
+        return "-".join([self.checksum, *filter(None, map(self.configurations.get, named)), *places])
 
     def as_dict(self) -> dict[str, Any]:
         """Return the sweep as values for JSON."""
-        return vars(self) | {"grid": list(map(vars, self.grid.tables))}
+        return vars(self) | {"grid": self.grid.as_list(), "search": self.search and self.search.as_dict()}
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> ScriptSweep:
         """Return the sweep of `as_dict`."""
-        return cls(**{**values, "grid": SettingsGrid([SettingsTable(**table) for table in values["grid"]])})
+        search = SearchSpace.from_dict(values["search"]) if values.get("search") else None
+        return cls(**{**values, "grid": SettingsGrid.from_list(values["grid"]), "search": search})
 
 
 def _list_named(words: Iterable[str], suffixes: tuple[str, ...]) -> list[str]:
@@ -98,8 +134,9 @@ def _list_named(words: Iterable[str], suffixes: tuple[str, ...]) -> list[str]:
 
 
 def hash_configurations(sweep: ScriptSweep) -> dict[str, str]:
-    """Return the checksums of the configuration files among the arguments of any trial."""
-    named = (x for settings in sweep.grid for x in _list_named(sweep.fill(settings)[1:], _CONFIGURATION_SUFFIXES))
+    """Return the checksums of the configuration files among the arguments and settings of any trial."""
+    named = [x for settings in sweep.outline for x in _list_named(sweep.fill(settings)[1:], _CONFIGURATION_SUFFIXES)]
+    named += (x for settings in sweep.outline for x in sweep.list_edits(settings))
     small = (x for x in set(filter(os.path.isfile, named)) if os.path.getsize(x) <= MAX_CONFIGURATION_B)
     return {x: hash_code(read_code([x])) for x in small if not any(map(Path(x).is_relative_to, sweep.shared))}
 

@@ -1,6 +1,7 @@
 """What a sweep asks of its trials' workspaces, and which of their files are to be published."""
 
 import contextlib
+import errno
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -10,7 +11,7 @@ from manyhands.launch.hosts.files.names import format_names
 from manyhands.launch.hosts.job import iter_path_candidates, replace_paths
 from manyhands.scripts.sweep.folder import SweepFolder
 from manyhands.scripts.sweep.publication import TrialOutputs, describe_output
-from manyhands.scripts.sweep.settings import fill_words
+from manyhands.scripts.sweep.settings import Settings, fill_words
 from manyhands.scripts.sweep.sweep import ScriptSweep
 from manyhands.scripts.workspace import landlock, overlay, places
 from manyhands.scripts.workspace.copies import CopiedView
@@ -37,8 +38,11 @@ def localize_word(word: str, sweep: ScriptSweep) -> str:
 
 
 def _list_words(sweep: ScriptSweep) -> list[str]:
-    values = [x for name in sweep.grid.names for x in sweep.grid.list_values(name) if "/" in x]
-    return [localize_word(x, sweep) for x in (*sweep.words, *(fill_words(["{x}"], {"x": x})[0] for x in values))]
+    grid, files = sweep.outline, [file for file, _ in sweep.keys.values()]
+    values = [x for name in grid.names for x in grid.list_values(name) if "/" in x]
+    return [
+        localize_word(x, sweep) for x in (*sweep.words, *files, *(fill_words(["{x}"], {"x": x})[0] for x in values))
+    ]
 
 
 def take_snapshot(sweep: ScriptSweep, folder: SweepFolder) -> ProjectSnapshot:
@@ -67,6 +71,20 @@ class TrialFiles:
         masked = [x for x in sweep.masked if not sweep.is_remote and is_own(kinds, x) and x not in snapshot.files]
         is_enforced = not sweep.is_unprotected
         self.plan = WorkspacePlan(snapshot, kinds, seeds, str(folder.path), masked=masked, is_enforced=is_enforced)
+
+    def edit_configurations(self, sweep: ScriptSweep, settings: Settings) -> dict[str, bytes]:
+        """Put a trial's values into this process's snapshot, and return the contents that they replace."""
+        frozen, originals = self.plan.snapshot.files, {}
+        for file, values in sweep.list_edits(settings).items():
+            from manyhands.scripts.sweep.configuration import set_values
+
+            if (original := frozen.get(path := os.path.realpath(localize_word(file, sweep)))) is None:
+                raise FileNotFoundError(errno.ENOENT, "this machine has no such configuration", file)
+            originals.setdefault(path, original.content)
+            # Its time tells a read of this version from one of the user's.
+            content = set_values(file, original.content, values)
+            frozen[path] = original._replace(content=content, modified_ns=original.modified_ns + 2 * 10**9)
+        return originals
 
     def list_warnings(self) -> Iterator[str]:
         """Yield what the user has to know before the first trial."""

@@ -9,7 +9,7 @@ import os
 import shutil
 import time
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from manyhands._internal.host_paths import OUTSIDE_FOLDER
 from manyhands.launch.hosts.files.names import format_names
@@ -29,12 +29,16 @@ _SOURCE_SUFFIXES = CODE_SUFFIXES + CONFIGURATION_SUFFIXES
 
 
 class TrialLog:
-    """What a trial that has ended has left in its workspace. It has ``written`` these files, by their real paths."""
+    """What a trial has left in its workspace so far. It has ``written`` these files, by their real paths.
 
-    def __init__(self, workspace: Workspace, written: Collection[str]) -> None:
+    ``edited`` has the user's version of each configuration into which the trial's values were put.
+    """
+
+    def __init__(self, workspace: Workspace, written: Collection[str], edited: Mapping[str, bytes]) -> None:
+        self._edited = edited
         self._workspace = workspace
         self._snapshot = workspace.plan.snapshot
-        self._written = written
+        self.written = written
         #: For each kind of `audit`'s entries, their texts with the first number.
         self.entries: dict[str, dict[str, int]] = defaultdict(dict)
         with contextlib.suppress(FileNotFoundError):
@@ -52,7 +56,7 @@ class TrialLog:
 
     def hash_inputs(self, sweep: ScriptSweep, opened: Collection[str], *, is_python: bool) -> dict[str, str]:
         """Return the fingerprints of what the trial has read, which includes the ``opened`` files."""
-        paths = {*self.entries[audit.READ], *opened, *self._list_accessed(is_python=is_python)} - set(self._written)
+        paths = {*self.entries[audit.READ], *opened, *self._list_accessed(is_python=is_python)} - set(self.written)
         names = {path: self._name(path, is_remote=sweep.is_remote) for path in sorted({*paths, *self._continued})}
         shared, frozen = set(map(os.path.realpath, sweep.shared)), self._snapshot.files
         sources = [(x, frozen[x].content) for x in names if x in frozen and x.endswith(_SOURCE_SUFFIXES)]
@@ -62,7 +66,8 @@ class TrialLog:
     def _hash_input(self, path: str, shared: Collection[str]) -> str | None:
         read_ns = self.entries[audit.READ].get(path)
         if frozen := self._snapshot.files.get(path):  # without an overlay, an absolute path leads past it
-            return hash_bytes(frozen.content) if read_ns is None or self._has_read_original(path) else CHANGED
+            content = self._edited.get(path, frozen.content)
+            return hash_bytes(content) if read_ns is None or self._has_read_original(path) else CHANGED
         is_shared = is_within_any(path, shared)
         is_users = is_own(self._workspace.plan.places, path) and not is_within_any(path, SYSTEM_FOLDERS)
         if not (is_shared or is_users) or "/.git/" in path or not (stamp := take_fingerprint(path, by_time=True)):
@@ -101,10 +106,10 @@ class TrialLog:
 
     def keep_originals(self) -> None:
         """Copy the user's logs and tables that the trial has added to, whose numbers are not its own."""
-        links = {path: path for path in self._written} | {
+        links = {path: path for path in self.written} | {
             path: link + path.removeprefix(target)
             for link, target in self._snapshot.links.items()
-            for path in self._written
+            for path in self.written
             if is_within(path, target)
         }
         for path, shown in links.items():
@@ -120,6 +125,21 @@ class TrialLog:
                 )
                 frozen = self._snapshot.files.get(path)
                 copy.write_bytes(frozen.content) if frozen else shutil.copyfile(path, copy)
+
+    def find_missed_edit(self, *, is_python: bool) -> str:
+        """Return why a trial fails if its values have not reached it through their configuration."""
+        read = {*self.entries[audit.READ], *self._list_accessed(is_python=is_python)}
+        for path in self._edited:
+            if path not in read and os.path.join(os.path.dirname(path), f"*{os.path.splitext(path)[1]}") not in read:
+                return f"has not read {os.path.relpath(path)}, so its settings had no effect"
+            if path in self.entries[audit.READ] and not self._has_read_original(path) and path not in self.written:
+                return f"has read your {os.path.relpath(path)} by an absolute path, and not its own. Use a relative one"
+        return ""
+
+    def has_own_gpus(self, given: str) -> bool:
+        """Return whether the script has made GPUs visible that are not among the ``given`` ones."""
+        seen = {name.strip() for value in self.entries[audit.VISIBLE_GPUS] for name in value.split(",")}
+        return bool(given) and bool(seen - {"", "-1", *given.split(",")})
 
     def list_notes(self, tables: Collection[str], *, has_run: bool) -> list[str]:
         """Return the warnings about results that may not be the trial's own."""

@@ -21,6 +21,8 @@ from manyhands.scripts.workspace.paths import LINK_MARK, choose_target, is_own, 
 
 #: The kinds of entries in the log. Each has a text and a number.
 STARTED, USED_GPU, READ, REPLACED, APPENDED = "started", "gpu", "read", "replaced", "appended"
+#: The text of this kind is a value that ``CUDA_VISIBLE_DEVICES`` has had.
+VISIBLE_GPUS = "visible"
 #: The most files of one suffix that a process logs, apart from code. Of further reads, it logs ``FOLDER/*.SUFFIX``.
 MAX_LOGGED = 200
 _MAX_LINK_DEPTH = 40
@@ -57,6 +59,7 @@ class FileAudit:
             "open": self._open,
             "exec": lambda code: self._note_read(getattr(code, "co_filename", "<")),
             "os.rename": self._move,
+            "os.putenv": self._note_variable,
         }
         if self._root:
             handlers |= {
@@ -76,7 +79,9 @@ class FileAudit:
             self._lead_imports()
         if self._trial:
             self._log(STARTED, "")
+            self._note_variable("CUDA_VISIBLE_DEVICES", os.environ.get("CUDA_VISIBLE_DEVICES", ""))
             atexit.register(self._note_gpu)
+            os._exit = self._note_gpu_before(os._exit)  # a forked child runs no handlers of its parent
 
         def notice(event: str, args: tuple[Any, ...]) -> None:
             if event in handlers:
@@ -140,6 +145,21 @@ class FileAudit:
     def _note_read(self, path: str) -> None:
         if not (path.startswith(_LIBRARIES) or "-packages" in path or "__pycache__" in path):
             self._note(READ, path)
+
+    def _note_variable(self, name: str | bytes, value: str | bytes) -> None:
+        if self._trial and value and os.fsdecode(name) == "CUDA_VISIBLE_DEVICES":
+            self._log(VISIBLE_GPUS, os.fsdecode(value))
+
+    def _note_gpu_before(self, end: Callable[[int], Any]) -> Any:
+        @functools.wraps(end)
+        def note_and_end(status: int) -> None:
+            try:
+                self._note_gpu()
+            finally:
+                end(status)
+
+        note_and_end.__module__ = "os"  # where pickle finds it
+        return note_and_end
 
     def _note_gpu(self) -> None:
         if is_initialized := getattr(sys.modules.get("torch.cuda"), "is_initialized", None):

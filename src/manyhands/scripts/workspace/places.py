@@ -79,7 +79,9 @@ def choose_trial_places(snapshot: ProjectSnapshot, spelled: Collection[str]) -> 
             os.mkdir(path, 0o700)
     caches += (x for pattern in _OTHER_CACHES for x in glob.glob(f"{glob.escape(home)}/{pattern}"))
     places = dict.fromkeys([*map(os.path.realpath, list_hidden_folders()), *temporary], True)
-    places |= dict.fromkeys([*DEVICES, *_list_sockets(temporary)], False)
+    places |= dict.fromkeys(
+        [*DEVICES, *_list_sockets([*temporary, os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "")])], False
+    )
     for path in map(os.path.realpath, [*caches, sys.prefix, sys.base_prefix, "/run/user", "/run/lock"]):
         if os.path.isdir(path) and not is_within(snapshot.current, path) and not is_within_any(path, own):
             places[path] = False

@@ -1,19 +1,16 @@
 """Reads the latest metrics of an attempt that is under way, whose files still lie in its workspace."""
 
 import contextlib
-import glob
-import itertools
-import os
 import re
-from collections.abc import Iterator, Sequence
-from pathlib import Path, PurePath
+from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from manyhands.scripts.sweep.folder import OUTPUT_FILE
 from manyhands.scripts.sweep.metrics import TrialMetric
-from manyhands.scripts.sweep.readings import MetricReading, iter_file_readings, iter_lines_backward
-from manyhands.scripts.sweep.settings import Settings, fill_words
-from manyhands.scripts.workspace.written import FILES, ROOT
+from manyhands.scripts.sweep.readings import MetricReading, iter_lines_backward
+from manyhands.scripts.sweep.settings import Settings
+from manyhands.scripts.workspace.written import FILES
 
 #: For a script that names the epoch in a line without a metric.
 _EPOCH = TrialMetric("epoch", re.compile(r"""(?i)(?<!best )(?<!per )\bepoch[\s"':=\[#]*(\d+)"""))
@@ -35,13 +32,12 @@ class LiveTrial(NamedTuple):
 
 
 class AttemptTail:
-    """Follows one attempt, and searches only the output that is new. ``origin`` is the sweep's current folder."""
+    """Follows one attempt, and searches only the output that is new."""
 
-    def __init__(self, attempt: Path, settings: Settings, metrics: Sequence[TrialMetric], origin: str) -> None:
+    def __init__(self, attempt: Path, settings: Settings, metrics: Sequence[TrialMetric]) -> None:
         self._attempt = attempt
         self._settings = settings
         self._metrics = metrics
-        self._origin = origin
         self._size_B = 0
         self._readings: dict[TrialMetric, MetricReading | None] = {}
         self._last_line = ""
@@ -57,7 +53,7 @@ class AttemptTail:
             self._read_output(output.st_size)
             for metric in (x for x in self._metrics if x.file):
                 # A script that rewrites its file leaves it empty for a moment.
-                self._readings[metric] = next(self._iter_written(metric, began_s), self._readings.get(metric))
+                self._readings[metric] = metric.read(self._attempt, self._settings) or self._readings.get(metric)
         found = [self._readings.get(metric) for metric in self._metrics]
         places = [(x.axis, x.position) for x in found if x and x.axis]
         places += [("epoch", heading.value)] if (heading := self._readings.get(_EPOCH)) else []
@@ -77,20 +73,3 @@ class AttemptTail:
                 del wanted[metric]
             if (unread_B := unread_B - len(line) - 1) < 0 or not wanted:
                 break
-
-    def _iter_written(self, metric: TrialMetric, began_s: float) -> Iterator[MetricReading]:
-        """Yield the last value of each matching file, the newest first. The view also has copies of the user's."""
-        file = metric.file.replace("{trial}", self._attempt.stem)
-        parts = PurePath(*fill_words([file], {name: glob.escape(x) for name, x in self._settings.items()})).parts
-        fixed = list(itertools.takewhile(lambda part: not re.search(r"[*?\[]", part), parts[:-1]))
-        # What lies behind one of the project's links has the target's place in the view.
-        linked = self._attempt / ROOT / os.path.realpath(Path(self._origin, *fixed)).lstrip(os.sep)
-        written = {}
-        for top in self._attempt.joinpath(FILES, *fixed), linked:
-            for path in top.glob(os.path.join(*parts[len(fixed) :])):
-                if (modified_s := path.lstat().st_mtime) > began_s:
-                    written[os.path.join(*fixed, path.relative_to(top))] = modified_s, path
-        for name, (_, path) in sorted(written.items(), key=lambda item: item[1], reverse=True):
-            own, users = (next(iter_file_readings(x, metric.key, name), None) for x in (path, Path(self._origin, name)))
-            if own and own != (users and users._replace(place=own.place)):  # it may have added lines without a value
-                yield own
