@@ -57,7 +57,7 @@ HEADLINE = "applications", "trainings", "cores", "ddp_steps", "ddp_adapters"
 #: These take their programs from the file that a variable names, and are left out without it.
 PROGRAM_FILES = {
     "programs": "MANYHANDS_PROGRAMS",
-    **{name: f"MANYHANDS_{name.upper()}_PROGRAMS" for name in ("torchrun", "ported", "compiled", "sweeps")},
+    **{name: f"MANYHANDS_{name.upper()}_PROGRAMS" for name in ("torchrun", "ported", "compiled", "sweeps", "searches")},
 }
 #: What a smoke test runs instead.
 QUICK_COMMANDS = {
@@ -103,7 +103,7 @@ def main() -> int:
     commands = {name: text.split() for name, text in (COMMANDS | QUICK_COMMANDS if options.quick else COMMANDS).items()}
     for name, variable in PROGRAM_FILES.items():
         if variable in os.environ and not options.quick:
-            module = "commands.sweeps" if name == "sweeps" else "engine.programs"
+            module = f"commands.{name}" if name in ("sweeps", "searches") else "engine.programs"
             commands[name] = [module, os.path.abspath(os.environ[variable]), *["--record-modes"] * (name == "programs")]
     labels = {name: {name, command[0].partition(".")[0]} for name, command in commands.items()}
     for name in HEADLINE:

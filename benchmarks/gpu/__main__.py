@@ -5,7 +5,8 @@
 Each part is a process with a deadline, so one that fails or hangs does not cost the others. Rows for docs/results.md
 are added to gpu-results/results.md as they come, and each part's output is kept beside it. The exit status is 1 if a
 part failed or was cut off. ``--only`` runs one part without its deadline. `benchmarks.gpu.replays` and
-`benchmarks.gpu.commands` have options of their own, which select trainings and candidates.
+`benchmarks.gpu.commands` have options of their own, which select trainings and candidates. `benchmarks.gpu.sweeps` runs
+only by its own command.
 """
 
 from __future__ import annotations

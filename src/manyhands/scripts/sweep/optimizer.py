@@ -31,7 +31,13 @@ class CandidateScore(NamedTuple):
     stopped_at: int = 0
 
 
-def _make_distribution(span: SearchRange) -> BaseDistribution:
+def make_seed(search_seed: int, count: int) -> int:
+    """Return the seed of the draw after ``count`` candidates, so that a command which continues repeats none."""
+    return (search_seed * 2**16 + count) % 2**32
+
+
+def make_distribution(span: SearchRange) -> BaseDistribution:
+    """Return a range in Optuna's terms."""
     if not span.is_range:
         return CategoricalDistribution(span.values)
     low, high = span.values
@@ -50,8 +56,8 @@ def _parse(span: SearchRange, text: str) -> Any:
 
 def draw_values(space: SearchSpace, tried: Sequence[tuple[Settings, CandidateScore]]) -> Settings | None:
     """Return values that no candidate of a search has had; None if none can be found."""
-    distributions = {x.name: _make_distribution(x) for x in space.ranges}
-    seed = (space.sampler_seed * 2**16 + len(tried)) % 2**32
+    distributions = {x.name: make_distribution(x) for x in space.ranges}
+    seed = make_seed(space.sampler_seed, len(tried))
     random = optuna.samplers.RandomSampler(seed)
     study = optuna.create_study(sampler=optuna.samplers.TPESampler(seed=seed) if space.sampler == "tpe" else random)
     for candidate, score in tried if space.sampler == "tpe" else ():

@@ -29,8 +29,8 @@ from manyhands.scripts.sweep.sweep import ScriptSweep
 
 log = logging.getLogger(__name__)
 
-#: A sweep that ends sooner gets only its final page.
-FIRST_PAGE_AFTER_S = 10.0
+#: A sweep that ends sooner gets only its final page, since the first one takes seconds of a core.
+FIRST_PAGE_AFTER_S = 30.0
 PAGE_EXIT_TIMEOUT_S = 2.0
 
 

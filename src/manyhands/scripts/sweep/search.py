@@ -55,12 +55,9 @@ class SweepSearch:
         self._has_running_values = False
         for candidate in space.candidates:
             self._register(candidate)
-        version = CodeVersion(sweep)
-        for record in map(folder.get_record, sweep.grid):
-            if record.status != "missing":
-                self.note_result(
-                    record, is_outdated=record.status != "failed" and version.find_change(record) is not None
-                )
+        self._version = CodeVersion(sweep)
+        for settings in sweep.grid:
+            self._read_earlier(settings)
 
     def _register(self, candidate: Settings) -> list[Settings]:
         trials = self._space.list_trials(candidate)
@@ -74,18 +71,22 @@ class SweepSearch:
                 f"None of the first {len(self._outcomes)} trials has given a number for {self._metric.name}, so the "
                 "search ends."
             )
-        before = list(self._space.leaders), len(self._space.exhausted)
-        trials = self._add_candidate() or self._add_leaders()
-        first = self._sweep.grid.size
-        for settings in trials:
-            self._sweep.grid.append(settings)
-        if trials or before != (self._space.leaders, len(self._space.exhausted)):
+        numbers: list[int] = []
+        grid, before = self._sweep.grid, (self._sweep.grid.size, list(self._space.leaders), len(self._space.exhausted))
+        while not numbers and (trials := self._add_candidate() or self._add_leaders()):
+            for settings in trials:
+                grid.append(settings)
+                numbers += [grid.size - 1] * (not self._read_earlier(settings))
+        if before != (grid.size, self._space.leaders, len(self._space.exhausted)):
             self._folder.store(self._sweep)
-        numbers = range(first, self._sweep.grid.size)
-        for record in map(self._folder.get_record, trials):
-            if record.status != "missing":  # an earlier command in this folder has run it
-                self.note_result(record)
-        return [n for n in numbers if self._sweep.name(n) not in self._outcomes] or (self.extend() if trials else [])
+        return numbers
+
+    def _read_earlier(self, settings: Settings) -> bool:
+        """Take the result that an earlier command has left for a trial, and return whether there is one."""
+        if (record := self._folder.get_record(settings)).status != "missing":
+            is_outdated = record.status != "failed" and self._version.find_change(record) is not None
+            self.note_result(record, is_outdated=is_outdated)
+        return record.status != "missing"
 
     def _add_candidate(self) -> list[Settings]:
         space = self._space
