@@ -20,16 +20,10 @@ theme:
 nav:
   - Home: index.md
   - Tutorial: tutorial.md
-  - Guides:
-      [accelerate.md, gpus.md, gpu-scripts.md, sweeps.md, torchrun.md, own-loop.md, train.md, files.md, machines.md, slow-networks.md, model-parallelism.md, choose-a-plan.md]
-  - Reference:
-      - Interfaces: [commands.md, library.md, names.md]
-      - One process: [engine.md, operators.md]
-      - Training: [loops.md, tasks.md, data-files.md]
-      - Machines: [hosts.md, platforms.md, SECURITY.md]
-      - Plans: [strategies.md, compression.md, partitions.md, predictions.md, studies.md]
+  - Guides: [accelerate.md, sweeps.md, workers.md, machines.md, train.md, files.md, strategies.md, partitions.md, predictions.md]
+  - Reference: [commands.md, library.md, names.md, engine.md, platforms.md, SECURITY.md]
   - Measurements: results.md
-  - Project: [design.md, design-engine.md, design-workers.md, design-hosts.md, CONTRIBUTING.md, CHANGELOG.md]
+  - Project: [design.md, CONTRIBUTING.md, CHANGELOG.md]
 
 extra_css: [site.css]
 

@@ -101,6 +101,8 @@ PYTHON = {f"{b.page}:{b.line}": b for b in BLOCKS if b.language == "python"}
 def elsewhere(command):
     if "--hosts" in command or "--slurm" in command:
         return "needs other machines"
+    if "--cuda-as-cpu" in command:
+        return "tests/scripts/cuda_as_cpu/test_commands.py runs it, and checks what it learns"
     return next((why for begin, why in ELSEWHERE.items() if command.startswith(begin)), None)
 
 
