@@ -30,7 +30,7 @@ INSTALLED = (f"--file={ROOT / 'Makefile'}", f"BIN={BIN}", "--assume-old=native",
 ONE_ROUND = f"--quick --time-limit {UNREACHABLE_TIMEOUT_S} --out study"
 SSH_CONFIG = "Host a\n  HostName node1\nHost b\n  HostName node2\n"
 FILES = {
-    "train.py": next(block.text for block in blocks(ROOT / "docs" / "own-loop.md") if block.file == "train.py"),
+    "train.py": next(block.text for block in blocks(ROOT / "docs" / "workers.md") if block.file == "train.py"),
     "notes.txt": " ".join(" ".join(topics.values()).split())[:20_000],
 }
 

@@ -72,6 +72,6 @@ def test_the_manual_lists_each_patch():
     names = [name for name in names if name not in earlier]
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "src").rglob("*.py"))
     names += re.findall(r'_torch\([\w.]+, "(\w+)"', source)
-    manual = (ROOT / "docs/design-engine.md").read_text(encoding="utf-8").partition("Patches of torch")[2]
+    manual = (ROOT / "docs/design.md").read_text(encoding="utf-8").partition("Patches of torch")[2]
     assert [name for name in names if f"{name.rpartition('.')[2].removesuffix('_impl')}" not in manual] == []
     assert not re.findall(r"(?:setattr|patch_attribute)\((?:torch|nn|dist|Tensor|Optimizer|DataLoader|F)\b", source)

@@ -1,4 +1,4 @@
-"""Installs and undoes every process-wide patch of torch. ``docs/design-engine.md`` lists them.
+"""Installs and undoes every process-wide patch of torch. ``docs/design.md`` lists them.
 
 A patch is a function that gets what it replaces and returns the replacement. Patches of one attribute nest, the latest
 outermost, and may end in any order. One requested several times is applied once, and ends with the last request.

@@ -464,7 +464,7 @@ def test_steps_with_errors_and_interrupts_leak_nothing(steps):
 
 
 def test_the_design_shows_the_tables_of_its_example():
-    if not (page := Path(__file__).parents[3] / "docs/design-engine.md").exists():
+    if not (page := Path(__file__).parents[3] / "docs/design.md").exists():
         pytest.skip("needs a clone")
     model = nn.Sequential(nn.Linear(20, 64), nn.Tanh(), nn.Linear(64, 3, bias=False))
     with mh.accelerate(model) as acceleration:

@@ -55,7 +55,7 @@ def test_the_page_has_an_entry_for_every_strategy_and_every_rule():
 
 
 @pytest.mark.parametrize(
-    ("page", "catalogue"), [("compression", compressors), ("partitions", schemes), ("partitions", schedules)]
+    ("page", "catalogue"), [("strategies", compressors), ("partitions", schemes), ("partitions", schedules)]
 )
 def test_the_pages_on_compression_and_cuts_name_every_scheme(page, catalogue):
     text = (DOCS / f"{page}.md").read_text(encoding="utf-8")

@@ -39,7 +39,7 @@ def test_the_hook_has_the_same_names():
 @pytest.mark.e2e("written_for_gpu.py")
 @pytest.mark.parametrize("number", range(3))
 def test_the_commands_of_the_guide_train_and_save_a_model(tmp_path, number):
-    guide = (ROOT / "docs" / "gpu-scripts.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs" / "accelerate.md").read_text(encoding="utf-8")
     words = shlex.split(re.findall(r"^manyhands (.*examples/.*)", guide, re.MULTILINE)[number], comments=True)
     done = run(tmp_path, *(str(ROOT / x) if x.startswith("examples/") else x for x in words))
     assert done.returncode == 0, done.stderr

@@ -120,5 +120,5 @@ def test_a_text_of_one_line_reaches_the_tokenizer_in_parts(monkeypatch, word):
 
 
 def test_the_manual_states_the_limits():
-    page = (Path(__file__).parents[3] / "docs/data-files.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/files.md").read_text(encoding="utf-8")
     assert all(f"{limit:,}" in page for limit in (limits.MAX_COLUMNS, limits.MAX_CELLS))

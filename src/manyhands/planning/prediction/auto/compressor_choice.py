@@ -149,7 +149,7 @@ def delays_most_of_gradient(compressor: Compressor, numel: int) -> bool:
     """Return whether error feedback may deliver most of a gradient several steps late and all at once.
 
     The mean square of such values differs from that of gradients, so Adam's steps get the wrong size: 3 to 16 % more
-    loss in docs/compression.md. There int8, whose feedback holds only rounding errors, costs nothing.
+    loss (docs/strategies.md). There int8, whose feedback holds only rounding errors, costs nothing.
     """
     return compressor.feedback and compressor.contraction(numel) < MIN_CONTRACTION
 
@@ -260,7 +260,7 @@ def _explain_exclusion(left_out: Sequence[Compressor], adaptive: str) -> str:
     names = ", ".join(map(str, left_out))
     return (
         f". Not tried with {adaptive}: {names}. Their error feedback sends parts of gradients late and all at once, "
-        f"which {adaptive} mistakes for large gradients. That costs accuracy (docs/compression.md). To use one anyway, "
+        f"which {adaptive} mistakes for large gradients. That costs accuracy (docs/strategies.md). To use one anyway, "
         f"name it: compress={left_out[0]}"
     )
 

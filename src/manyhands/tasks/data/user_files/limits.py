@@ -1,4 +1,4 @@
-"""Reject a file that is too large, from sizes that are known before it is read. `docs/data-files.md` lists them."""
+"""Reject a file that is too large, from sizes that are known before it is read. `docs/files.md` lists them."""
 
 from pathlib import Path
 
