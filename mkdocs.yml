@@ -21,7 +21,7 @@ nav:
   - Home: index.md
   - Tutorial: tutorial.md
   - Guides: [accelerate.md, sweeps.md, workers.md, machines.md, train.md, files.md, strategies.md, partitions.md, predictions.md]
-  - Reference: [commands.md, library.md, names.md, engine.md, platforms.md, SECURITY.md]
+  - Reference: [commands.md, library.md, names.md, engine.md, trials.md, platforms.md, SECURITY.md]
   - Measurements: results.md
   - Project: [design.md, CONTRIBUTING.md, CHANGELOG.md]
 
