@@ -7,6 +7,8 @@ import shlex
 
 import numpy as np
 import pytest
+import torch
+from torch import nn
 
 import manyhands as mh
 from manyhands._internal.reports.document import Document
@@ -17,6 +19,7 @@ from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.commands import train
 from manyhands.cli.documents.hosts import build_hosts_section, format_train_command, prepend_advice
 from manyhands.errors import BadInput
+from manyhands.parallel.partitions.pipeline.options import choose_host_schedule
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.hosts import choice
 from manyhands.planning.prediction.hosts.advice import advise_on_hosts
@@ -81,6 +84,35 @@ def test_a_slow_link_does_not_pay():
     assert str(advice).startswith("Stay on one machine, a: a and b with synchronous, no compressor and equal shares")
     assert str(advice).endswith("would take 3.01 times as long.")
     assert (advice.hosts, advice.plan.workers) == ({"a": 1}, 1)
+
+
+@pytest.mark.parametrize(("mbit", "stages_by_place"), [(200, [2, 1]), (100_000, [1, 2])], ids=["slow", "fast"])
+def test_a_large_model_ranks_its_pipeline_first_only_on_a_slow_link(mbit, stages_by_place):
+    """At 200 Mbit/s its 4 MB of gradients take 168 ms, and a micro-batch's activations 1 ms. One host needs 96 ms."""
+    model, x = nn.Sequential(*(nn.Linear(512, 512) for _ in range(4))), torch.zeros(96, 512)
+    task = dataclasses.replace(TASK, model=model, data=((x, x), None), loss=nn.MSELoss())
+    cluster = make_hosts(AB, mbit=mbit, latency_s=1e-6)
+    context = PredictionContext(task, cluster, *build_model_and_data(task, None), here=False)
+    replicas = dataclasses.replace(PROFILE, compute_s=48e-3)
+    stages = dataclasses.replace(
+        replicas,
+        plain=False,
+        factors=np.ones((4, 2)),
+        actions=(("F", 0, 2e-3), ("B", 0, 4e-3), ("F", 1, 2e-3), ("B", 1, 4e-3)),
+        hops=((0, x.nbytes // 8),),
+    )
+    plans = [mh.Plan(strategy="synchronous", shares="hosts")]
+    pipeline = mh.Plan(mesh="pipeline=2", pipeline=choose_host_schedule(2), micro_batches=8, shares="equal")
+
+    findings = SearchState(None)
+    choice.estimate_on_best_hosts(findings, context, choice.HostLayout(cluster, 1, replicas), plans, resolve_for)
+    choice.estimate_pipeline(findings, context, choice.HostLayout(cluster, 1, stages), resolve_for(pipeline, 2))
+    ranked = findings.ranking("").ranked
+
+    assert [entry.plan.mesh["pipeline"] for entry in ranked] == stages_by_place
+    # Each stage waits for one micro-batch of the other, and for one message each way.
+    expected_s = (8 + 1) * 6e-3 + 2 * cluster.get_host_link("a", "b").transfer_time_s(x.nbytes // 8)
+    assert ranked[stages_by_place.index(2)].prediction.step_s == pytest.approx(expected_s, rel=1e-3)
 
 
 def test_a_small_gain_is_not_worth_a_second_machine():
