@@ -16,6 +16,13 @@ def cases(table, *, quick):
     return pytest.mark.parametrize("case", marked)
 
 
+def cases_by_machine(table, *, on_stand_in, quick):
+    """The same for a test that runs each case on real GPUs, but only those in ``on_stand_in`` on the fakes."""
+    real = [pytest.param("real", name, marks=[pytest.mark.gpu, pytest.mark.slow]) for name in table]
+    fake = [pytest.param("stand-in", name, marks=() if name in quick else pytest.mark.slow) for name in on_stand_in]
+    return pytest.mark.parametrize(("gpus", "case"), fake + real, indirect=["gpus"])
+
+
 def layers():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.Tanh(), nn.Linear(8, 8), nn.Linear(8, 8), nn.Linear(8, 10))
 
@@ -50,6 +57,10 @@ def train_and_resume(folder, **options):
 
 
 def assert_same_model(result, expected, gpus):
+    assert_same_state(result.model.state_dict(), expected, gpus)
+
+
+def assert_same_state(state, expected, gpus):
     """Fakes differ from the CPU only in the order of sums; real GPUs also convolve in TF32."""
     tolerance = 1e-5 if gpus == "stand-in" else 5e-3
-    torch.testing.assert_close(result.model.state_dict(), expected.model.state_dict(), atol=tolerance, rtol=0)
+    torch.testing.assert_close(state, expected.model.state_dict(), atol=tolerance, rtol=0)

@@ -15,7 +15,16 @@ from manyhands.engine import compiled
 from manyhands.engine.tape.backends.graph_program import GraphProgram
 from manyhands.errors import BadInput
 from manyhands.training.plan import engines
-from tests.devices.runs import assert_same_model, cases, layers, normed, stand_in_only, train, train_and_resume
+from tests.devices.runs import (
+    assert_same_model,
+    cases,
+    cases_by_machine,
+    layers,
+    normed,
+    stand_in_only,
+    train,
+    train_and_resume,
+)
 from tests.engine.tape.fake_gpu import use_fake_gpu
 
 GPUS_NEEDED = 1
@@ -102,9 +111,12 @@ CAPTURED = {
     **{name: {"model": name} for name in ("cnn", "backpropagation", "rbm")},
     **{name: {"strategy": name} for name in ("asynchronous", "diloco(inner=2)", "elastic(every=2)")},
 }
+#: Only the fake GPU follows steps, so the stand-in gets one case and those that cannot run there.
+ON_FAKE_GPU = [name for name, options in CAPTURED.items() if name != "rbm" and "precision" not in options]
+ON_STAND_IN = ["dropout and batch norm", *(name for name in CAPTURED if name not in ON_FAKE_GPU)]
 
 
-@cases(CAPTURED, quick={"dropout and batch norm"})
+@cases_by_machine(CAPTURED, on_stand_in=ON_STAND_IN, quick={"dropout and batch norm"})
 def test_graphs_learn_what_eager_learns(gpus, case):
     options = {"steps": 12} | CAPTURED[case]
     with mock.patch.dict(os.environ, MANYHANDS_RECORD="always"), count_graph_runs() as runs:
@@ -116,7 +128,7 @@ def test_graphs_learn_what_eager_learns(gpus, case):
     assert result.summary.train_loss == pytest.approx(expected.summary.train_loss, rel=1e-3)
 
 
-@cases([x for x in CAPTURED if x != "rbm" and "precision" not in CAPTURED[x]], quick={"dropout and batch norm"})
+@cases(ON_FAKE_GPU, quick={"dropout and batch norm"})
 def test_the_fake_gpu_learns_what_eager_learns(case, monkeypatch):
     monkeypatch.setenv("MANYHANDS_RECORD", "always")
     options = {"steps": 8, "device": "cpu"} | CAPTURED[case]

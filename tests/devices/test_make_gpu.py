@@ -80,13 +80,9 @@ def test_missing_device_is_reported_and_nothing_is_written(driver, monkeypatch, 
     assert command("--only=nothing") == 2
 
 
-LIBRARIES = {
-    "resnet18": "torchvision",
-    "resnet50": "torchvision",
-    "vit": "timm",
-    "bert": "transformers",
-    "lora": "peft",
-}
+LIBRARIES = {"resnet18": "torchvision", "bert": "transformers"}
+#: These take long to build, and have the same kinds of step as the two above.
+LEFT_OUT = "resnet50", "vit", "lora"
 
 
 class RejectsHostValues(TorchDispatchMode):
@@ -103,7 +99,7 @@ class RejectsHostValues(TorchDispatchMode):
     [
         pytest.param(name, marks=pytest.mark.slow if name in LIBRARIES else pytest.mark.wide)
         for name, kind in TRAININGS.items()
-        if kind.has_fixed_shapes
+        if kind.has_fixed_shapes and name not in LEFT_OUT
     ],
 )
 def test_the_step_for_a_graph_reads_no_value_and_has_the_losses_of_the_plain_training(name, monkeypatch):

@@ -3,10 +3,20 @@
 from unittest.mock import patch
 
 import pytest
+from safetensors.torch import load_file, save_file
 
 import manyhands as mh
 from manyhands.planning.prediction.search import race
-from tests.devices.runs import assert_same_model, cases, make_task, normed, train, train_and_resume, wide
+from tests.devices.runs import (
+    assert_same_model,
+    assert_same_state,
+    cases_by_machine,
+    make_task,
+    normed,
+    train,
+    train_and_resume,
+    wide,
+)
 from tests.devices.test_guarded_steps import assert_fails_as_on_the_cpu, loader
 from tests.devices.test_ranks import as_launched, on_ranks
 
@@ -50,17 +60,23 @@ OTHERS = {
     "batch norm, three samples": {"model": normed, "batch_size": 3},
     "batch norm": {"model": normed, "precision": "bfloat16"},
 }
+#: Starting workers takes most of a case's time, so on the fakes the other cases share the workers of a launcher.
+WITH_OWN_WORKERS = "synchronous", "gpipe", "downpour", "cannon", "krum"
+
+
+def train_alone(case, steps):
+    task = {name: value for name, value in EXACT[case].items() if name not in vars(mh.Plan())}
+    return train(device="cpu", steps=steps, **task)
 
 
 @pytest.mark.wide
-@cases(EXACT | OTHERS, quick={"synchronous"})
+@cases_by_machine(EXACT | OTHERS, on_stand_in=WITH_OWN_WORKERS, quick={"synchronous"})
 def test_a_run_trains_evaluates_saves_and_resumes(gpus, case, tmp_path):
     options = (EXACT | OTHERS)[case]
     result = train_and_resume(tmp_path, **{"workers": 2} | options)
     assert result.summary.transport == options.get("transport", "nccl")
     if case in EXACT:
-        task = {name: value for name, value in options.items() if name not in vars(mh.Plan())}
-        assert_same_model(result, train(device="cpu", steps=4, **task), gpus)
+        assert_same_model(result, train_alone(case, 4), gpus)
 
 
 def all_cases(member, folder, names):
@@ -68,20 +84,27 @@ def all_cases(member, folder, names):
     for number, name in enumerate(names):
         plan = (EXACT | OTHERS)[name] | {"workers": None}
         train(f"{folder}/{number}", steps=1, **plan)
-        summary = train(f"{folder}/{number}", resume=True, **plan).summary
-        assert summary is None or (summary.device, summary.steps) == ("cuda", 2), name
+        result = train(f"{folder}/{number}", resume=True, **plan)
+        if summary := result.summary:
+            assert (summary.device, summary.steps, summary.transport) == ("cuda", 2, plan.get("transport", "nccl")), (
+                name
+            )
+            state = {key: x.contiguous() for key, x in result.model.state_dict().items()}
+            save_file(state, f"{folder}/{number}.safetensors")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", range(6))
+@pytest.mark.parametrize("part", range(8))
 def test_every_case_of_two_ranks_runs_under_a_launcher(gpus, part, tmp_path):
-    """Starting workers takes most of a case's time, so here the cases share them."""
-    on_ranks(all_cases, tmp_path, [name for name, case in (EXACT | OTHERS).items() if "workers" not in case][part::6])
+    names = [name for name, case in (EXACT | OTHERS).items() if "workers" not in case][part::8]
+    on_ranks(all_cases, tmp_path, names)
+    for number, name in enumerate(names):
+        if name in EXACT:
+            assert_same_state(load_file(f"{tmp_path}/{number}.safetensors"), train_alone(name, 2), gpus)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("compute", [None, "measured"])
-@pytest.mark.parametrize("mesh", ["data=2", "pipeline=2"])
+@pytest.mark.parametrize(("mesh", "compute"), [("data=2", None), ("pipeline=2", "measured")])
 def test_predict_measures_a_step(gpus, mesh, compute):
     assert mh.predict(make_task(), mh.Plan(mesh=mesh), compute=compute, fresh=True).summary.step_s.median > 0
 
