@@ -1,9 +1,9 @@
 """Interrupt a training in each function of the engine, once for each caller, and check its later gradients.
 
-    python -m tests.interruptions
+    python -m tests.interruptions [STRIDE]
 
 Signals at random moments seldom meet the first run of a function. Here the process forks at each, and the child raises
-KeyboardInterrupt there, as a handler would. It needs Linux.
+KeyboardInterrupt there, as a handler would. With a stride, only one of so many is tried. It needs Linux.
 """
 
 import ctypes
@@ -46,7 +46,7 @@ def train(model, optimizer, *, retains, checks=False):
             model(batch[0])
 
 
-def sweep(seen, *, retains):
+def sweep(seen, stride, *, retains):
     """Return the number of interruptions after which the training fails."""
     model = nn.Sequential(nn.Linear(6, 9), nn.BatchNorm1d(9), nn.Tanh(), nn.Dropout(), nn.Linear(9, 4))
     optimizer, parent, failures = torch.optim.SGD(model.parameters(), lr=0.1), os.getpid(), []
@@ -61,6 +61,8 @@ def sweep(seen, *, retains):
             and not code.co_name.startswith("<")
         ):
             seen.add(key)
+            if len(seen) % stride:
+                return
             if not (child := fork()):
                 signal.alarm(DEADLINE_S)
                 raise KeyboardInterrupt
@@ -86,16 +88,16 @@ def sweep(seen, *, retains):
     return len(failures)
 
 
-def main():
+def main(stride=1):
     torch.set_num_threads(1)
     with without_budget(), mh.accelerate():
         model = nn.Sequential(nn.Linear(6, 4))  # so that no child repeats the imports
         train(model, torch.optim.SGD(model.parameters()), retains=False, checks=True)
         seen = set()
-        failures = sum(sweep(seen, retains=retains) for retains in (False, True))
-    sys.stderr.write(f"{failures} of {len(seen)} interruptions have broken the training\n")
+        failures = sum(sweep(seen, stride, retains=retains) for retains in (False, True))
+    sys.stderr.write(f"{failures} of {len(seen) // stride} interruptions have broken the training\n")
     return int(bool(failures))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(*map(int, sys.argv[1:])))

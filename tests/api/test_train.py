@@ -167,6 +167,7 @@ def test_the_history_is_the_same_on_any_transport(transport):
     assert together.summary.transport == transport
 
 
+@pytest.mark.wide
 def test_schedule_counts_steps_for_any_number_of_workers():
     spec = {"schedule": "step(step_size=4, gamma=0.5)"}
     assert (vector(trained(1, **spec).state) - vector(trained(3, **spec).state)).abs().max() <= 1e-12
@@ -200,6 +201,7 @@ def test_more_workers_than_samples_is_correct_and_reported():
     assert any("idle" in note for note in result.notes)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_bytes_per_step_match_the_declared_traffic(strategy):
     from manyhands.training.plan import parse_strategy
@@ -341,6 +343,7 @@ def test_lazy_modules_take_their_shapes_from_the_data(workers):
     assert result.summary.parameters == sum(p.numel() for p in result.model.parameters())
 
 
+@pytest.mark.wide
 def test_workers_see_the_current_environment(monkeypatch):
     """The fork server was started before, with another one."""
     train(task(epochs=1), workers=2)
@@ -572,6 +575,7 @@ def test_interactively_defined_factories_train_on_threads(tmp_path):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.wide
 def test_step_parts_exclude_warmup_evaluation_and_checkpoints(tmp_path):
     """The reported parts of a step do not exceed the reported step time."""
     result = train(task(epochs=12), workers=2, evaluate="epoch", out=tmp_path)

@@ -21,6 +21,14 @@ pytestmark = [needs_library, pytest.mark.slow, pytest.mark.timeout(300)]
 
 #: The rows and the length of each batch.
 SIZES = [(4, 12), (5, 14), (3, 10), (6, 17), (4, 12), (5, 11), (3, 16), (6, 13), (5, 14), (4, 15), (3, 12), (6, 10)]
+#: One of each family. Only `make test-extra` runs the others.
+SAMPLE = (
+    *("transformers bert", "transformers llama", "transformers t5", "transformers wav2vec2"),
+    *("timm vit_tiny_patch16_224", "torchvision mobilenet_v3"),
+)
+each_architecture = pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in SAMPLE else pytest.mark.extra) for name in ARCHITECTURES]
+)
 
 
 def build(name, checkpoints):
@@ -55,7 +63,7 @@ def measure_error(actual, expected):
 
 
 @pytest.mark.parametrize("checkpoints", [False, True], ids=["plain", "checkpointed"])
-@pytest.mark.parametrize("name", ARCHITECTURES)
+@each_architecture
 def test_an_architecture_has_torchs_results(name, checkpoints, record_property):
     with warnings.catch_warnings(action="ignore"), timing.use_torch_threads(1 + checkpoints):
         expected_values, expected_gradients = observe(name, checkpoints)
@@ -90,7 +98,7 @@ def observe_paddings(name, after_step=lambda: None):
     return [*values, torch.rand(1)], gradients
 
 
-@pytest.mark.parametrize("name", ARCHITECTURES)
+@each_architecture
 def test_an_architecture_has_torchs_results_with_the_shortcuts_of_large_models(name, monkeypatch, record_property):
     def count_flags():
         newest = acceleration._follower.newest

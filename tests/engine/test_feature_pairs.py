@@ -29,7 +29,7 @@ def run_loops(*words):
 @pytest.mark.skipif(sys.platform == "win32", reason="torch's default group would not stay on loopback")
 @pytest.mark.parametrize(
     "words",
-    [["30", "--without", "compile=handed over"], pytest.param(["3000"], marks=pytest.mark.slow)],
+    [["30", "--without", "compile=handed over"], pytest.param(["3000"], marks=[pytest.mark.slow, pytest.mark.extra])],
     ids=["without Inductor", "all"],
 )
 def test_generated_loops_equal_plain_torch(words):

@@ -25,6 +25,8 @@ from tests.engine.tape.programs import needs_library
 pytestmark = needs_library
 
 WAIT_S = 60
+#: For the further seeds of a search.
+EXTRA = pytest.mark.slow, pytest.mark.extra
 
 
 class Residual(nn.Module):
@@ -89,7 +91,9 @@ def switch_threads_every(interval_s):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 30))])
+@pytest.mark.parametrize(
+    "seed", [0, 1, pytest.param(2, marks=pytest.mark.slow), *(pytest.param(seed, marks=EXTRA) for seed in range(3, 30))]
+)
 def test_threads_learn_what_they_do_alone(seed):
     torch.manual_seed(seed)
     models = [MODELS[torch.randint(len(MODELS), ())]() for _ in range(5)]
@@ -156,7 +160,9 @@ def add_gradients(model, x, y, run_backward, rounds=40):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("seed", [0, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 18))])
+@pytest.mark.parametrize(
+    "seed", [0, 2, *(pytest.param(seed, marks=pytest.mark.slow if seed < 5 else EXTRA) for seed in range(3, 18))]
+)
 def test_threads_that_share_a_model_lose_no_gradient(seed):
     torch.manual_seed(seed)
     model = MODELS[seed % len(MODELS)]()

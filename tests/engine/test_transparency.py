@@ -218,7 +218,8 @@ def test_a_signal_right_after_the_placeholders_handler_is_registered_breaks_no_l
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.skipif(sys.platform != "linux", reason="it forks")
-def test_a_training_goes_on_after_an_interruption_in_any_function():
-    words = [sys.executable, "-m", "tests.interruptions"]
+@pytest.mark.parametrize("stride", [50, pytest.param(1, marks=pytest.mark.extra)], ids=["sample", "all"])
+def test_a_training_goes_on_after_an_interruption_in_any_function(stride):
+    words = [sys.executable, "-m", "tests.interruptions", str(stride)]
     done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=1700)
     assert done.returncode == 0, done.stderr

@@ -82,8 +82,11 @@ def test_torch_compat_looks_up_each_private_attribute_that_it_reads():
 @pytest.mark.slow
 @pytest.mark.timeout(2 * SWEEP_TIMEOUT_S)
 @pytest.mark.skipif(not hasattr(os, "fork") or library.load() is None, reason="needs fork and the native library")
-def test_without_any_one_name_scripts_run_and_training_works_or_names_a_torch(tmp_path, late_lookups):
+@pytest.mark.parametrize("stride", [50, pytest.param(1, marks=pytest.mark.extra)], ids=["sample", "all"])
+def test_without_any_one_name_scripts_run_and_training_works_or_names_a_torch(tmp_path, late_lookups, stride):
     paths = sorted({path for path, feature in torch_lookup.lookups if feature != "engine=compiled"})
+    version_setter = "_C._autograd._unsafe_set_version_counter"
+    paths = sorted({*paths[::stride], version_setter})
     command = [sys.executable, "-P", Path(__file__).with_name("renamed_torch.py"), "", *paths]
     output = subprocess.check_output(command, cwd=tmp_path, timeout=SWEEP_TIMEOUT_S)
     outcomes = dict(map(json.loads, output.splitlines()))
@@ -99,7 +102,7 @@ def test_without_any_one_name_scripts_run_and_training_works_or_names_a_torch(tm
         for way in ("eager", "auto", "join", "cuda"):
             assert outcome[way] == whole[way] or f"needs here; {ADVICE}" in outcome[way], (path, way)
     assert [path for path, outcome in outcomes.items() if outcome["cuda"] and "a part of" in outcome["warnings"]] == []
-    assert outcomes["_C._autograd._unsafe_set_version_counter"]["eager"] == whole["eager"]
+    assert outcomes[version_setter]["eager"] == whole["eager"]
 
 
 def test_an_attribute_of_instances_needs_no_annotation(monkeypatch):

@@ -45,6 +45,7 @@ def get_all(part):
     return part.rows(torch.arange(len(part)))
 
 
+@pytest.mark.wide
 @settings(max_examples=12, deadline=None)
 @given(tables(), st.randoms(use_true_random=False))
 def test_every_form_of_a_tables_model_gets_the_same_tensors(table, random):
@@ -108,6 +109,7 @@ def test_every_form_of_a_chat_model_gets_the_same_tokens(language_model, system,
         assert prompts == expected * 4
 
 
+@pytest.mark.wide
 def test_a_pair_of_texts_is_tokenized_as_one_sample(tmp_path):
     path = write_csv(tmp_path / "a.csv", ["a", "b", "label"], zip(TEXTS, TEXTS[::-1], LABELS, strict=True))
     data = f"file({str(path)!r}, text_column=['a', 'b'], test_fraction=0)"
@@ -143,6 +145,7 @@ def test_further_training_appends_classes_and_keeps_the_answers(exported, tmp_pa
     assert after(inputs).argmax(1).max() < 2
 
 
+@pytest.mark.wide
 def test_a_column_that_varies_only_among_test_rows_leaves_the_split_of_further_training(tmp_path):
     def write(odd_row):
         rows = [(7 + (i == odd_row), i * 37 % 101, i % 2) for i in range(60)]
@@ -167,6 +170,7 @@ def test_further_training_says_what_it_cannot_keep(exported, tmp_path):
     assert "flatters" in load_further(exported, tmp_path / "a.csv", test_fraction=0.5).differences[0]
 
 
+@pytest.mark.wide
 def test_a_run_of_version_1_resumes_with_its_split_and_columns(tmp_path):
     rows = [(f"2024-03-{i % 28 + 1:02}", i % 7, ("01", "2")[i % 2]) for i in range(50)]
     path, task = (

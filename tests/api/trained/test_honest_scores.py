@@ -56,6 +56,7 @@ def test_copies_stay_on_one_side_also_with_other_labels(tmp_path_factory, seed, 
     assert get_overlap(splits)[:4] == (len(places), 0, 0, "")
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("kind", ["images", "texts", "records"])
 def test_other_kinds_of_samples_are_recognized(tmp_path, kind):
     task = {} if kind == "images" else {"model": publish(tmp_path / "base", "bert" if kind == "texts" else "gpt2")}
@@ -120,6 +121,7 @@ def coins(request, tmp_path_factory):
     return x, labels, *train_and_export(folder, write_table(folder / "a.csv", x, labels))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("edit", EDITS)
 def test_edited_training_rows_are_not_tested_in_silence(coins, tmp_path, edit):
     x, labels, model, tested = coins
@@ -132,6 +134,7 @@ def test_edited_training_rows_are_not_tested_in_silence(coins, tmp_path, edit):
         assert len(further.test) > len(tested) * 0.7
 
 
+@pytest.mark.wide
 def test_new_rows_get_no_note_and_new_labels_move_no_row(coins, tmp_path):
     x, labels, model, tested = coins
     new = write_table(tmp_path / "new.csv", *flip_coins(*x.shape, seed=2))
@@ -148,6 +151,7 @@ def test_changed_copies_within_a_file_are_reported(tmp_path):
     assert get_overlap(splits).similar == sum((k + 200) % 400 not in tested for k in tested)
 
 
+@pytest.mark.wide
 def test_fingerprints_outlast_further_training_on_other_rows(tmp_path):
     first, second = (write_table(tmp_path / f"{k}.csv", *flip_coins(100, seed=k)) for k in range(2))
     model, tested = train_and_export(tmp_path / "first", first)
@@ -159,6 +163,7 @@ def test_fingerprints_outlast_further_training_on_other_rows(tmp_path):
     assert f"left no {FINGERPRINT_FILE}" in mh.load(model).evaluate(first)["overlap"]["unknown"]
 
 
+@pytest.mark.wide
 def test_a_shared_export_has_no_fingerprints(tmp_path):
     table = write_table(tmp_path / "a.csv", *flip_coins(100))
     model, tested = train_and_export(tmp_path / "own", table)
@@ -171,6 +176,7 @@ def test_a_shared_export_has_no_fingerprints(tmp_path):
     assert mh.load(shared).evaluate(table)["overlap"]["trained"] == 100 - len(tested)
 
 
+@pytest.mark.wide
 def test_the_summary_opens_with_the_score_and_counts_a_test_files_training_rows(tmp_path, capsys):
     x, labels = flip_coins(100)
     data, test = (
@@ -205,6 +211,7 @@ def test_groups_stay_on_one_side_in_further_training(tmp_path):
     assert len({k % 20 for k in list_tested(load_further(model, tmp_path / "b.csv", split_by_group=False))}) > 4
 
 
+@pytest.mark.wide
 def test_the_latest_rows_are_tested_also_after_a_resume(tmp_path, capsys):
     path, run = write_visits(tmp_path / "a.csv", 100), str(tmp_path / "run")
     words = ["train", "--data", str(path), "--split-by-time", "day", "--workers", "1", "--log", "none"]
@@ -230,6 +237,7 @@ def test_an_impossible_split_is_rejected(tmp_path, options, message):
         mh.data.load(f"file({str(write_visits(tmp_path / 'a.csv', 50))!r}, {options})")
 
 
+@pytest.mark.wide
 def test_a_run_of_version_2_resumes_with_its_split(tmp_path):
     x, labels = flip_coins(30)
     path, task = write_table(tmp_path / "a.csv", np.r_[x, x], [*labels] * 2), {"optimizer": "sgd(lr=0.1)"}
@@ -240,6 +248,7 @@ def test_a_run_of_version_2_resumes_with_its_split(tmp_path):
     assert resumed.overlap.trained > 0
 
 
+@pytest.mark.wide
 def test_new_rows_are_trained_on_although_the_test_set_is_too_small(tmp_path):
     x, labels = flip_coins(500)
     first = write_table(tmp_path / "a.csv", x[:300], labels[:300])
@@ -249,6 +258,7 @@ def test_new_rows_are_trained_on_although_the_test_set_is_too_small(tmp_path):
     assert list_tested(load_further(model, path)) <= list_tested(mh.data.load(path))
 
 
+@pytest.mark.wide
 @given(st.integers(0, 99))
 def test_a_dominant_row_is_trained_on(tmp_path_factory, value):
     x, labels = flip_coins(300, 3)
@@ -258,6 +268,7 @@ def test_a_dominant_row_is_trained_on(tmp_path_factory, value):
     assert not get_overlap(splits).may_flatter
 
 
+@pytest.mark.wide
 def test_new_rows_of_trained_groups_are_counted_and_not_tested(tmp_path):
     def write(name, first):
         rows = ((k % 20, first + k % 7, k % 2) for k in range(200))
@@ -271,6 +282,7 @@ def test_new_rows_of_trained_groups_are_counted_and_not_tested(tmp_path):
     assert "not split by these groups" in get_overlap(load_further(model, new, split_by_group="shop")).unknown
 
 
+@pytest.mark.wide
 def test_wide_rescaled_and_stamped_copies_are_reported(tmp_path):
     x, labels = flip_coins(200, 300)
     np.savez(path := tmp_path / "a.npz", x=x, y=labels)

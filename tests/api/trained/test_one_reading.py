@@ -79,6 +79,7 @@ def test_an_older_export_is_fitted_anew_by_its_own_version(tmp_path):
     assert load_further(model, path, exported=False).inputs == (1,)
 
 
+@pytest.mark.wide
 def test_blocks_read_dates_and_quotes_as_the_whole_file_does(tmp_path, monkeypatch):
     trained = learn(write(tmp_path / "a.csv", day=list_days("2024-01-01", 99)))
     days = sorted(list_days("2024-03-01", 13, "%m/%d/%Y") * 20)
@@ -116,6 +117,7 @@ def test_a_table_in_a_text_file_stays_a_table(tmp_path, header):
     assert trained.predict(path) == trained.predict(lines) == trained.predict(TEXTS)
 
 
+@pytest.mark.wide
 def test_a_workbook_keeps_its_sheet_and_merged_cells():
     book = pytest.importorskip("openpyxl").Workbook()
     for sheet, count in (book.active, 10), (book.create_sheet("new"), 40):
@@ -185,6 +187,7 @@ def test_a_class_may_be_named_test(tmp_path):
 # -- notes on new data -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.wide
 def test_another_unit_is_noticed_and_another_season_is_not(tmp_path):
     days = list_days("2020-01-01", 1500)
     columns = {"day": days, "celsius": 12 - 14 * np.cos(np.arange(1500) / 58.13) + 2 * NOISE[1]}
@@ -198,6 +201,7 @@ def test_another_unit_is_noticed_and_another_season_is_not(tmp_path):
             trained.predict(columns | {name: values}, strict=True)
 
 
+@pytest.mark.wide
 def test_a_gap_is_unusual_only_outside_the_training_file(tmp_path):
     trained = learn(write(tmp_path / "a.csv", u=[""] * 40 + NOISE[1, 40:].tolist(), v=NOISE[2]))
     assert trained.predict({"u": [None] * 40, "v": NOISE[2, :40]}, strict=True)
@@ -205,6 +209,7 @@ def test_a_gap_is_unusual_only_outside_the_training_file(tmp_path):
         trained.predict({"u": [None] * 40, "v": NOISE[2, 40:80]}, strict=True)
 
 
+@pytest.mark.wide
 def test_apply_and_evaluate_show_progress(tmp_path, monkeypatch, capsys):
     trained = learn(write_table(tmp_path / "a.csv", *flip_coins(50)))
     monkeypatch.setattr(progress, "LINE_EVERY_S", 0)

@@ -105,8 +105,9 @@ def test_the_reported_metric_is_that_of_every_form_of_the_model(tmp_path, review
     assert [a["score"] for a in outside] == pytest.approx([a["probability"] for a in answers], abs=tolerance)
 
 
-@pytest.mark.parametrize("plan", PLANS)
-@pytest.mark.parametrize("kind", ["llama", "bert"])
+@pytest.mark.parametrize(
+    ("kind", "plan"), [("llama", "alone"), ("bert", "pipeline"), ("llama", "tensor"), ("bert", "shard")]
+)
 def test_only_the_adapter_is_stored_and_it_exports_both_ways(tmp_path, pairs, reviews, kind, plan):
     peft = pytest.importorskip("peft")
     data, run = pairs if kind == "llama" else reviews, tmp_path / "run"

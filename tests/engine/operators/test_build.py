@@ -123,6 +123,7 @@ def test_under_pip_zig_replaces_a_broken_compiler(project, monkeypatch, broken_c
         assert call_library(wheel.extract(name, project / "site")) == 5
 
 
+@pytest.mark.wide
 @NEEDS_COMPILER
 @pytest.mark.skipif(not shutil.which("make"), reason="needs make")
 @pytest.mark.parametrize("broken_compiler", ["fails"], indirect=True)

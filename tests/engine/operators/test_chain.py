@@ -353,6 +353,7 @@ def test_out_of_range_label_is_reported_and_changes_nothing():
             assert same(problem.gradients(), before)
 
 
+@pytest.mark.wide
 def test_chains_in_two_threads_do_not_disturb_each_other():
     problems = [images(), images()]
     problems[1].inputs = problems[1].inputs.flip(0).contiguous()

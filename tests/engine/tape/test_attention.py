@@ -36,6 +36,7 @@ def test_self_attention_equals_float64(is_causal, length, features):
     assert_lowered(attend, *draw(*[(2, length, 2, features)] * 3))
 
 
+@pytest.mark.wide
 def test_attention_of_any_shape_and_mask_equals_float64():
     few = st.integers(1, 3)
     masks = st.none() | st.tuples(*[st.booleans()] * 4)

@@ -67,6 +67,7 @@ def test_written_out_attention_equals_float64(form, queries, keys, features):
     assert_fused(attend, *tensors, draw_hidden(3, queries, keys), threads=(1, 3, 16))
 
 
+@pytest.mark.wide
 def test_any_shape_and_any_set_of_gradients_equals_float64():
     few, trained = st.integers(1, 3), st.tuples(*[st.booleans()] * 4)
 

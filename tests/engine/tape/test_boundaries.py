@@ -85,6 +85,7 @@ def test_small_rounds_share_a_region_and_the_loop_may_end_in_any_of_them():
     assert report.programs <= decisions.MAX_UNUSED + 2 + loops.MAX_ROUNDS
 
 
+@pytest.mark.wide
 def test_rounds_that_differ_get_a_region_each():
     with without_budget(), mock.patch.object(loops, "MAX_ROUNDS", 4):
         report, replayed = run_cell(lambda _: 12, lambda: torch.rand(()) < 0.5)
@@ -121,6 +122,7 @@ def test_a_mask_that_often_selects_nothing_is_left_to_torch_in_all_layers():
     assert report.programs <= 4 * 3 + 1  # no layer has one for each count
 
 
+@pytest.mark.wide
 def test_steps_that_mostly_leave_their_program_at_its_end_are_soon_not_deferred():
     def compute(model, x, y, step, kept):
         for layer in model:
@@ -247,6 +249,7 @@ def test_a_call_that_was_idle_begins_steps_again_once_a_backward_pass_uses_it(ha
     assert report.native_steps - sum(report.divided_steps.values()) >= 22
 
 
+@pytest.mark.wide
 def test_recordings_that_never_pay_share_one_extra_budget():
     model = nn.ModuleList(nn.Sequential(*(nn.Linear(n, n) for _ in range(20))) for n in range(2, 42))
     with mh.accelerate(model) as acceleration:

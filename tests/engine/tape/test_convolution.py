@@ -151,6 +151,7 @@ def test_every_schedule_matches_float64(layer, strides, index, threads):
     check_random_layer(layer, strides, index, threads)
 
 
+@pytest.mark.extra
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @settings(max_examples=500, derandomize=True, deadline=None)
@@ -217,6 +218,7 @@ def test_other_convolutions_stay_in_torch():
     )
 
 
+@pytest.mark.wide
 def test_strided_layers_as_products_equal_float64(monkeypatch):
     for limit in ("MIN_OUTPUTS", "MIN_INPUTS", "MIN_PIXELS"):
         monkeypatch.setattr(patches, limit, 1)

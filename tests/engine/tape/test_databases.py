@@ -1,6 +1,7 @@
 """PyTorch's own samples of operators, modules and optimizers give its results when they are replayed on other values.
 
-This admits operators to the lists in `deferrable`: each has to be replayed here.
+This admits operators to the lists in `deferrable`: each has to be replayed here. The whole databases take a quarter of
+an hour, so only `make test-extra` runs more than a sample of them.
 """
 
 import contextlib
@@ -25,6 +26,8 @@ pytestmark = [needs_library, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 #: Loading a database takes seconds, so the tests are its shards and not its entries.
 SHARDS = 8
+#: The sample has one of this many entries.
+STRIDE = 32
 SAMPLES = 5
 #: Entries whose results are uninitialized, or that address memory outside their arguments.
 UNDEFINED = ("empty", "new_empty", "resize", "as_strided", "jiterator")
@@ -126,14 +129,14 @@ def check_other_call(function):
 
 
 @functools.cache
-def check_shard(shard):
+def check_shard(shard, shards=SHARDS):
     """Return the operators that a part of the entries replays, and the failures by entry."""
     names, failures = set(), {}
     with isolate_torch_tests():
         entries = [(x.full_name, check_operator, x) for x in load("common_methods_invocations", "op_db")]
         entries += [(x.name, check_module, x) for x in load("common_modules", "module_db")]
         entries += [(name, check_other_call, function) for name, function in OTHER_CALLS.items()]
-        for name, check, entry in entries[shard::SHARDS]:
+        for name, check, entry in entries[shard::shards]:
             try:
                 # With repeated indices, torch's own unpooling depends on which thread writes last.
                 with use_torch_threads(1 if "unpool" in name else torch.get_num_threads()):
@@ -146,16 +149,26 @@ def check_shard(shard):
     return names, failures
 
 
+def test_a_sample_of_operators_and_modules_equals_torch_on_other_values():
+    names, failures = check_shard(0, STRIDE)
+    assert failures == {}
+    assert len(names) > 20
+
+
+@pytest.mark.extra
 @pytest.mark.parametrize("shard", range(SHARDS))
 def test_operators_and_modules_equal_torch_on_other_values(shard):
     assert check_shard(shard)[1] == {}
 
 
-@pytest.mark.parametrize("shard", range(2))
-def test_operators_equal_torch_in_bfloat16(shard, without_half_unit):
+@pytest.mark.parametrize(
+    ("shard", "shards", "least"),
+    [(1, STRIDE, 5), *(pytest.param(shard, 2, 100, marks=pytest.mark.extra) for shard in range(2))],
+)
+def test_operators_equal_torch_in_bfloat16(shard, shards, least, without_half_unit):
     failures, replayed = {}, set()
     with isolate_torch_tests(), use_torch_threads(1):
-        for entry in load("common_methods_invocations", "op_db")[shard::2]:
+        for entry in load("common_methods_invocations", "op_db")[shard::shards]:
             if torch.bfloat16 in entry.supported_dtypes("cpu") and not entry.name.startswith(UNDEFINED + COARSE):
                 torch.manual_seed(0)
                 for x in spread(entry.sample_inputs("cpu", torch.bfloat16, entry.supports_autograd), 3):
@@ -166,9 +179,10 @@ def test_operators_equal_torch_in_bfloat16(shard, without_half_unit):
                     except Exception as error:
                         failures[entry.full_name] = str(error)
     assert not failures, "\n".join(map(str, failures.items()))
-    assert len(replayed) > 100
+    assert len(replayed) > least
 
 
+@pytest.mark.extra
 def test_each_listed_operator_is_replayed():
     replayed = set().union(*(check_shard(shard)[0] for shard in range(SHARDS)))
     assert (deferrable.DEFERRED | deferrable.IMMEDIATE) - replayed == set()

@@ -268,7 +268,8 @@ def test_each_head_keeps_torchs_results(head):
 
 
 @pytest.mark.parametrize(
-    "examples", [pytest.param(20, marks=pytest.mark.wide), pytest.param(300, marks=pytest.mark.slow)]
+    "examples",
+    [pytest.param(20, marks=pytest.mark.wide), pytest.param(300, marks=[pytest.mark.slow, pytest.mark.extra])],
 )
 @pytest.mark.timeout(900)
 def test_any_stack_of_layers_keeps_torchs_results(examples):

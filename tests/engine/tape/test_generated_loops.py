@@ -187,7 +187,7 @@ def check_generated_loops(plain, count, number=0, device="cpu"):
 
 @pytest.mark.wide
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("count", [20, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [20, pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.extra])])
 def test_generated_loops_equal_plain_torch(plain, count):
     totals = check_generated_loops(plain, count)
     assert totals["native_steps"] > totals["steps"] / 3
@@ -249,7 +249,9 @@ def test_anything_may_happen_for_the_first_time_at_a_late_step(plain, name, plac
 
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [ALWAYS, LATE], ids=["always", "late"])
-@pytest.mark.parametrize("name", OPERATIONS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.extra if i % 10 else ()) for i, name in enumerate(OPERATIONS)]
+)
 def test_anything_may_happen_to_an_instance_of_a_subclass(plain, name, steps):
     check_loop(plain, body=[write("tagged input"), write("layer"), write(name, steps), write("layer")])
 
@@ -261,6 +263,7 @@ def test_a_loss_of_a_subclass_may_end_a_step_in_any_way(plain, ending):
     assert check_loop(plain, body=[write("tag"), write("product")], ending=(ending, LATE)).native_steps >= least
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("place", ["thread", *CONTEXTS])
 @pytest.mark.parametrize("name", ["batch norm", "stock layers"])
 def test_recorded_calls_may_move_into_a_context_or_a_thread(plain, name, place):
@@ -322,6 +325,7 @@ def test_a_late_step_may_end_in_another_way(plain, ending, is_region, monkeypatc
     assert report.native_steps >= STEPS - 1 - is_region  # the first step finds that it has to be a region
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("steps", [ALWAYS, LATE], ids=["always", "late"])
 @pytest.mark.parametrize("ending", RETENTIONS)
 @pytest.mark.parametrize("middle", ["dropout", "relu in place", "keep a view", "differentiate_output"])
@@ -369,6 +373,7 @@ def test_a_retained_gradient_has_the_share_of_a_thread_that_has_used_a_logged_re
     check_loop(plain, body=[write("layer"), in_thread, *cuts, retains], rows=[4, 3, *[4] * 7])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("rows", [[4], [4, 5, 7, 3]], ids=["constant", "varying"])
 @pytest.mark.parametrize("middle", ["dropout", "function", "checkpointed block"])
 @pytest.mark.parametrize("name", loops.REBINDINGS)
@@ -390,7 +395,7 @@ def check_on_backend(count, number, backend="native"):
 
 @pytest.mark.wide
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("count", [20, pytest.param(500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [20, pytest.param(500, marks=[pytest.mark.slow, pytest.mark.extra])])
 @pytest.mark.parametrize("backend", ["interpreter", "fake"])
 def test_generated_loops_equal_plain_torch_on_other_backends(backend, count):
     totals = check_on_backend(count, 0, backend)

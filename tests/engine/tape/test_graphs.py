@@ -135,10 +135,12 @@ def test_the_meter_counts_what_the_gpu_has_finished_and_never_waits():
     assert meter.read_s() == pytest.approx(0.28)
 
 
+@pytest.mark.wide
 def test_evaluations_are_replayed(gpu, record_all):
     assert compare(TRAININGS["evaluate"], gpu).native_evaluations >= 3 * STEPS - 2
 
 
+@pytest.mark.wide
 def test_the_first_parts_of_a_long_forward_pass_are_launched_before_it_ends(gpu):
     gpu_trainings.begin()
     launched = []
@@ -156,6 +158,7 @@ def test_the_first_parts_of_a_long_forward_pass_are_launched_before_it_ends(gpu)
     assert early >= 3
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("name", ["batch_norm", "long_forward", "accumulate", "attention", "gru"])
 def test_a_steady_step_never_waits(gpu, name):
     gpu_trainings.begin()
@@ -200,11 +203,13 @@ def test_clipping_is_replayed_with_torchs_bits(gpu, clipped):
     assert all(clipped[15:])
 
 
+@pytest.mark.wide
 def test_clipping_leaves_alone_the_gradients_that_a_script_keeps(gpu, clipped):
     compare(lambda device: clip(device, keep=20), gpu, 30, exact_steps=30)
     assert all(clipped[15:21])
 
 
+@pytest.mark.wide
 def test_a_limit_that_changes_is_never_frozen(gpu, clipped):
     compare(lambda device: clip(device, lambda step: 0.1 + max(step - 20, 0) / 500), gpu, 40, exact_steps=40)
     assert (sum(clipped[15:21]), sum(clipped[21:])) == (6, 0)
@@ -329,6 +334,7 @@ def test_a_capture_that_fails_leaves_the_step_to_torch(gpu, error, reason):
     assert (report.native_steps, report.torch_steps) == (0, {reason: STEPS})
 
 
+@pytest.mark.wide
 def test_an_operator_that_waits_inside_a_capture_spoils_nothing(gpu):
     def call(self, operator, args, kwargs):
         return (result := operator(*args, **kwargs), tree_leaves(result)[0].sum().item())[0]
@@ -357,17 +363,20 @@ def test_a_step_that_fills_the_gpu_gets_only_the_fused_update(gpu):
     assert (report.torch_steps, report.native_updates) == ({graphs.FILLS_GPU.text: STEPS}, STEPS - 1)
 
 
+@pytest.mark.wide
 def test_a_step_that_needs_much_of_the_memory_is_left_alone(gpu):
     with mock.patch.object(gpu, "read_available_B", return_value=2**13):
         assert compare(classify, gpu).torch_steps == {graphs.FILLS_MEMORY.text: STEPS}
 
 
+@pytest.mark.wide
 def test_shapes_that_never_recur_are_neither_recorded_nor_logged_for_long(gpu):
     report = compare(lambda device: classify(device, rows=lambda step: 2 + 2 * step), gpu, 60, tolerance=1e-3)
     assert report.programs <= 2
     assert sum(report.torch_steps.values()) >= 58
 
 
+@pytest.mark.wide
 def test_programs_share_one_pool_which_can_be_given_back(gpu, record_all, monkeypatch):
     monkeypatch.setattr(pool, "MIN_RELEASED_B", 0)
     monkeypatch.setattr("manyhands.engine.tape.replay.steps.MAX_IDLE_ARENA_B", 0)

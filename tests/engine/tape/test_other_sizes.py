@@ -127,6 +127,7 @@ def test_verifying_and_printing_leave_no_guards():
     assert list(trace.space.guards) == guards
 
 
+@pytest.mark.extra
 @pytest.mark.slow
 @pytest.mark.timeout(3000)
 def test_cases_of_all_rules_match_float64_at_other_sizes():

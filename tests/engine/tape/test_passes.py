@@ -110,6 +110,7 @@ def test_random_programs_equal_torchs(seed):
     check_random_program(seed)
 
 
+@pytest.mark.extra
 @pytest.mark.slow
 def test_many_random_programs_equal_torchs():
     for seed in range(3000):
@@ -118,9 +119,10 @@ def test_many_random_programs_equal_torchs():
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_random_programs_equal_torchs_at_other_sizes():
+@pytest.mark.parametrize("count", [30, pytest.param(300, marks=pytest.mark.extra)])
+def test_random_programs_equal_torchs_at_other_sizes(count):
     compared = 0
-    for seed in range(300):
+    for seed in range(count):
         rng = random.Random(seed)
         shape = [rng.choice([3, 17, 600]), *rng.choices([3, 4, 6], k=rng.randint(0, 2))]
         rng.shuffle(shape)
@@ -131,7 +133,7 @@ def test_random_programs_equal_torchs_at_other_sizes():
             return run_random_operators(seed, *inputs, cut=1)
 
         compared += assert_right_at_other_sizes(run, *inputs, tolerance=0)
-    assert compared > 4 * 300
+    assert compared > 4 * count
 
 
 def test_chain_is_one_instruction_without_intermediate_memory():

@@ -72,6 +72,7 @@ def test_linear_layer_equals_float64(rows, depth, columns):
     assert_lowered(torch.addmm, draw(1, columns, grad=False)[0], draw(rows, depth), draw(depth, columns))
 
 
+@pytest.mark.wide
 @pytest.mark.usefixtures("always_parallel")
 @pytest.mark.parametrize("both_kernels", ["tiles", pytest.param("blas", marks=pytest.mark.slow)], indirect=True)
 def test_products_of_any_shape_and_strides_equal_float64(both_kernels):
@@ -175,10 +176,11 @@ def test_products_with_zero_rows_equal_float64(rows, inputs, outputs, share):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("both_kernels")
-def test_products_with_zero_rows_of_any_shape_equal_float64():
+@pytest.mark.parametrize("examples", [3, pytest.param(25, marks=pytest.mark.extra)])
+def test_products_with_zero_rows_of_any_shape_equal_float64(examples):
     widths = st.integers(60, 200) | st.integers(1000, 1100)
 
-    @settings(max_examples=25, derandomize=True, deadline=None, database=None)
+    @settings(max_examples=examples, derandomize=True, deadline=None, database=None)
     @given(st.integers(100, 1400), widths, widths, st.floats(0, 1), st.sampled_from(LAYOUTS[:4]))
     def check(rows, inputs, outputs, share, layout):
         others = [draw(*shape, layout=layout, grad=False) for shape in [(outputs, inputs), (rows, inputs), (1, inputs)]]
@@ -326,6 +328,7 @@ def test_groups_beyond_the_rows_stop_the_program(ends):
         program(x, weights, torch.tensor(ends, dtype=torch.int32))
 
 
+@pytest.mark.wide
 @pytest.mark.usefixtures("both_kernels")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 def test_packed_products_of_small_integers_are_exact(dtype):
@@ -346,6 +349,7 @@ def test_packed_products_of_small_integers_are_exact(dtype):
     check()
 
 
+@pytest.mark.covering
 @pytest.mark.usefixtures("both_kernels")
 @pytest.mark.parametrize("threads", [1, 3, 16])
 @pytest.mark.parametrize("share", [0.4, 0, 0.01, 1])

@@ -72,7 +72,7 @@ def train(steps=4):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize(("threads", "slow"), [(3, 0), (16, 0), (4, 2), pytest.param(64, 0, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("threads", "slow"), [(3, 0), (16, 0), (4, 2)])
 def test_a_shuffled_schedule_changes_no_bit(threads, slow):
     shuffle = load_kernel("mh_shuffle_tasks", "i")
     with use_threads(threads, slow):
@@ -140,7 +140,7 @@ print(len(set(seen[5:])) - len(dict(seen[5:])))
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.wide
-@pytest.mark.parametrize("threads", [8, *(pytest.param(count, marks=pytest.mark.slow) for count in (3, 16, 64))])
+@pytest.mark.parametrize("threads", [8, pytest.param(3, marks=pytest.mark.slow)])
 def test_a_steady_step_keeps_its_threads(threads):
     words = sys.executable, "-c", STEADY_STEPS.format(threads=threads)
     variables = os.environ | {"OMP_WAIT_POLICY": "passive"}

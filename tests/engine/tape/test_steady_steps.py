@@ -156,7 +156,9 @@ OF_TRAINING = {
 @pytest.mark.parametrize(
     ("way", "change"),
     [
-        *itertools.product(("act", "train_inside", "train_in_regions"), OF_MODULES),
+        # Inside a step, the same guards watch the modules with and without regions.
+        *zip(itertools.cycle(("train_inside", "train_in_regions")), OF_MODULES),
+        *(("act", x) for x in OF_MODULES),
         *(("train", x) for x in OF_MODULES | OF_TRAINING),
         ("infer", "data"),
     ],
@@ -430,7 +432,7 @@ def test_tables_keep_no_model_alive():
 
 @pytest.mark.wide
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("steps", [500, pytest.param(100_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("steps", [500, pytest.param(100_000, marks=[pytest.mark.slow, pytest.mark.extra])])
 def test_steps_with_errors_and_interrupts_leak_nothing(steps):
     loop = Loop()
 

@@ -89,6 +89,7 @@ def test_a_worker_loads_only_the_code_that_its_plan_needs() -> None:
     assert sizes.estimate_running_B((), own_step=True) == 1110
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(("module", "expected"), [("transformers.activations", True), ("transformers_of_mine", False)])
 def test_a_layer_of_transformers_brings_that_library(module: str, expected: bool, monkeypatch) -> None:
     monkeypatch.setattr(footprint, "get_process_memory", lambda _, __, imports: ProcessMemory(int(imports), {}))

@@ -259,6 +259,7 @@ raise SystemExit(os.wait()[1] != 0)
 """
 
 
+@pytest.mark.wide
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_a_forked_child_can_train_after_a_trace():
     done = subprocess.run([sys.executable, "-c", FORK_AFTER_A_TRACE], capture_output=True, text=True, timeout=120)

@@ -110,6 +110,7 @@ def test_modeling_failure_keeps_the_measured_plans(steps, monkeypatch):
     assert {(each.plan.workers, each.why) for each in result.refused} == {(16, "no price")}
 
 
+@pytest.mark.wide
 def test_plan_that_fails_to_train_stays_rejected(steps, monkeypatch):
     simulate = LearningRun.simulate
 
@@ -159,12 +160,14 @@ def test_leader_that_fails_later_is_rejected_with_its_reason(steps):
     assert [(each.why, "out of luck" in each.reason) for each in result.refused] == [("failed", True)]
 
 
+@pytest.mark.wide
 def test_modeled_search_runs_its_best_plans_on_request(steps):
     result = mh.search(TASK, **FEW, plan=EAGER, compute="roofline", measure=2)
     assert [entry.prediction.runs for entry in result.ranked].count(3) == len(set(steps.ran)) == 2
     assert result.regret is not None
 
 
+@pytest.mark.wide
 def test_advised_options_reproduce_the_plan(steps):
     result = mh.search(TASK, workers=[2], compressors=["none", "top_k"], strategies=["synchronous"], plan=EAGER)
     assert len(result.ranked + result.apart) >= 6
@@ -224,6 +227,7 @@ def test_fast_plan_loses_if_it_needs_more_samples_to_the_target(steps):
     assert len(result.ranked) == 2
 
 
+@pytest.mark.wide
 def test_live_model_and_factory_need_the_same_samples(steps):
     def samples(model):
         lists = FEW | {"workers": [2]}

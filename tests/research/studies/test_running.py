@@ -204,6 +204,7 @@ def test_study_is_rejected_under_a_launcher(tmp_path, monkeypatch):
         studies.run(study(), out=tmp_path)
 
 
+@pytest.mark.wide
 def test_plan_note_is_logged_once(tmp_path, monkeypatch, caplog):
     def train(task, plan, **_):
         for note in api.resolve_for_machine(task, plan).notes:
@@ -276,6 +277,7 @@ def test_two_cells_end_to_end(tmp_path):
     assert result.lines()[-1] == f"Report: {tmp_path / REPORT_FILE}"
 
 
+@pytest.mark.wide
 def test_a_run_of_a_study_can_be_trained_further(tmp_path):
     (row,) = studies.run(study({"plan.workers": [1]}, repeats=1), out=tmp_path).rows
     task, plan = Cell(row.task, row.plan).make()
@@ -308,6 +310,7 @@ def test_failed_checkpoint_write_keeps_the_row(tmp_path, trained, caplog):
     assert "No space left." in caplog.text
 
 
+@pytest.mark.wide
 def test_a_model_that_breaks_is_a_failed_row_with_its_traceback(tmp_path):
     broken = study({"task.model": ["tests.research.studies.fakes:Broken", "logistic"]}, repeats=1, plan={"workers": 1})
     result = studies.run(broken, out=tmp_path)
@@ -346,6 +349,7 @@ def test_again_keeps_the_old_row_and_warns_if_the_new_run_fails(tmp_path, traine
     assert "repeat 1 failed, and its earlier measurement is kept: mine" in caplog.text
 
 
+@pytest.mark.wide
 def test_run_with_too_few_evaluations_is_repeated(tmp_path, trained):
     studies.run(study(GRID), out=tmp_path)
     trained.clear()

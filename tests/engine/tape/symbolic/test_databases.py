@@ -7,7 +7,7 @@ from manyhands.engine.tape.ir import deferrable
 from manyhands.engine.tape.trace.recorder import LazyConjugate
 from tests.engine.tape.databases import isolate_torch_tests, spread
 from tests.engine.tape.symbolic.traces import Trace
-from tests.engine.tape.test_databases import UNDEFINED, load
+from tests.engine.tape.test_databases import STRIDE, UNDEFINED, load
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -68,10 +68,11 @@ def list_samples(entry):
     return spread(entry.sample_inputs("cpu", torch.float32, entry.supports_autograd), SAMPLES)
 
 
-def test_samples_equal_static_recordings_at_other_sizes():
+@pytest.mark.parametrize("stride", [STRIDE, pytest.param(1, marks=pytest.mark.extra)])
+def test_samples_equal_static_recordings_at_other_sizes(stride):
     failures = {}
     with isolate_torch_tests():
-        for entry in load("common_methods_invocations", "op_db"):
+        for entry in load("common_methods_invocations", "op_db")[::stride]:
             for index, sample in enumerate(list_samples(entry)):
                 try:
                     check_sample(entry, sample, varies_integers=index % 2 == 1)
