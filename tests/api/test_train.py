@@ -480,7 +480,7 @@ def test_a_plain_script_needs_no_main_guard(tmp_path):
         import manyhands as mh
         with pathlib.Path("ran").open("a") as file:
             file.write("x")
-        task = mh.Task(model="perceptron(hidden=8)", data="synthetic(samples=64, inputs=(4, 4))", batch_size=16)
+        task = mh.Task("perceptron(hidden=8)", "synthetic(samples=64, inputs=(4, 4))", batch_size=16, epochs=1)
         result = mh.train(task, mh.Plan(workers=2), progress=False)
         print(json.dumps([result.summary.steps, result.summary.transport]))
         """,
