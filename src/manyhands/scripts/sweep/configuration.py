@@ -149,7 +149,8 @@ def _spell_yaml(value: str, old: Any) -> str:
     elif old.style:
         return json.dumps(value, ensure_ascii=False)
     with contextlib.suppress(yaml.YAMLError):
-        node = next(iter(yaml.compose(f"[{value}]", yaml.SafeLoader).value), None)
+        listed: Any = yaml.compose(f"[{value}]", yaml.SafeLoader)
+        node = next(iter(listed.value), None)
         is_whole = node is not None and (node.start_mark.index, node.end_mark.index) == (1, len(value) + 1)
         if is_whole and "\n" not in value and (value[0] in "[{" or isinstance(node, yaml.ScalarNode)):
             return value

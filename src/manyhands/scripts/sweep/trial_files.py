@@ -74,7 +74,7 @@ class TrialFiles:
 
     def edit_configurations(self, sweep: ScriptSweep, settings: Settings) -> dict[str, bytes]:
         """Put a trial's values into this process's snapshot, and return the contents that they replace."""
-        frozen, originals = self.plan.snapshot.files, {}
+        frozen, originals = self.plan.snapshot.files, dict[str, bytes]()
         for file, values in sweep.list_edits(settings).items():
             from manyhands.scripts.sweep.configuration import set_values
 
