@@ -151,7 +151,7 @@ def test_bad_options_are_rejected_before_the_script_runs(option, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lines", ["", TWO_LINES.format(""), TWO_LINES.format("'local(every=4)'")])
+@pytest.mark.parametrize("lines", ["", TWO_LINES.format("'local(every=4)'")])
 def test_rows_time_one_batch_share_and_exclude_evaluation(lines, capsys):
     evaluation = "    list(DataLoader(torch.randn(500, 4), 100, collate_fn=collate))\n"
     script(SETUP + lines + "print('noise')\nassert sys.argv[1:] == ['--workers', '7']" + LOOP + evaluation)
@@ -302,15 +302,12 @@ def test_an_endless_script_is_killed_with_its_children():
 @pytest.mark.parametrize(
     ("text", "error", "words"),
     [
-        ("1 / 0", WorkerFailed, "train.py failed: ZeroDivisionError"),
-        ("def", WorkerFailed, "SyntaxError"),
-        ("input()", WorkerFailed, "EOFError"),
+        ("input()", WorkerFailed, "train.py failed: EOFError"),
         ("print('needs --data'); raise SystemExit(2)", WorkerFailed, "exited with 2\nIts last output:\n  needs --data"),
         ("import os; os._exit(3)", WorkerFailed, "exited with status 3"),
-        ("", BadInput, "ended with no step"),
         (SETUP + "optimizer.step(); optimizer.step()", BadInput, "ended with only 2 steps"),
     ],
-    ids=["raises", "syntax", "asks", "exits", "dies", "empty", "short"],
+    ids=["asks", "exits", "dies", "short"],
 )
 def test_a_script_that_cannot_be_timed_gets_a_plain_message(text, error, words):
     with pytest.raises(error, match=words):

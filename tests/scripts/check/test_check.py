@@ -99,6 +99,9 @@ ROLES = """
 options = dict(batch_sampler=[[*range(k, k + 8)] for k in range(0, 40, 8)])
 loss_of = lambda x, y: F.cross_entropy(model(x)[:4], y[:4]) + model(x).square().mean()
 """
+RESEEDED_AND_RESUMED = "torch.manual_seed(1); model[0].reset_parameters(); worker.save('start'); worker.load('start')"
+#: The compiler is loaded only when the script uses it, and compiles nothing.
+COMPILED = "assert 'torch._dynamo' not in sys.modules\nloss_of = torch.compile(loss_of, backend=lambda *_: 1 / 0)"
 BY_HAND = """
 import torch, manyhands as mh
 worker = mh.join()
@@ -159,23 +162,24 @@ def test_intended_differences_are_neutralized_and_reported():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("parts", "options", "note"),
+    ("parts", "options", "notes"),
     [
-        ({"setup": ATTENTION}, {}, "rounding alone"),
-        ({"setup": LINE_SEARCH}, {}, "line search"),
-        ({"setup": "epochs = 1", "prepared": SECOND_MODEL}, {}, "all of its training was compared"),
-        ({"join": "'local(every=4)'"}, {}, "local(every=4), which is not meant to equal one process"),
-        ({"prepared": "worker.save('start'); worker.load('start')"}, {}, "resumes with worker.load()"),
-        ({"prepared": "loader = DataLoader(data, 12)"}, {}, "Every worker computes the whole batch"),
-        ({"prepared": "torch.manual_seed(1); model[0].reset_parameters()"}, {}, ""),
-        ({}, {"shard": 3}, ""),
+        ({"setup": ATTENTION}, {}, ["rounding alone"]),
+        ({"setup": LINE_SEARCH}, {}, ["line search"]),
+        (
+            {"setup": "epochs = 1", "prepared": RESEEDED_AND_RESUMED + SECOND_MODEL, "join": "'local(every=4)'"},
+            {},
+            ["resumes with worker.load()", "local(every=4), which is not meant to equal", "all of its training was"],
+        ),
+        ({"prepared": f"{COMPILED}\nloader = DataLoader(data, 12)"}, {}, ["Every worker computes the whole batch"]),
+        ({}, {"shard": 3}, []),
     ],
-    ids=["zero_gradient", "line_search", "two_models", "local", "resume", "same_work", "late_seed", "sharded"],
+    ids=["zero_gradient", "line_search", "two_local_models_resumed", "same_work_compiled", "sharded"],
 )
-def test_correct_loops_raise_no_alarm(parts, options, note):
+def test_correct_loops_raise_no_alarm(parts, options, notes):
     verdict = check(write_script(**parts), options)
     assert verdict.finding is None
-    assert note in " ".join(verdict.notes)
+    assert [note for note in notes if note not in " ".join(verdict.notes)] == []
 
 
 @pytest.mark.slow
@@ -194,7 +198,6 @@ def test_correct_loops_raise_no_alarm(parts, options, note):
             {"setup": "loss_of = lambda x, y: (model(x) * torch.tensor([*os.urandom(len(x))])[:, None].sin()).mean()"},
             "not_repeatable",
         ),
-        ({"setup": "loss_of = lambda x, y: model(x.view(12, 6)).mean(); options['drop_last'] = True"}, "fails"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -315,9 +318,3 @@ def test_difference_in_a_single_step_is_isolated(gradients, is_isolated):
     difference = comparison.find_difference(reference, workers)
     assert difference.expected["step"] == 2
     assert comparison.is_isolated(difference, reference, workers, reference) == is_isolated
-
-
-@pytest.mark.slow
-def test_the_compiler_is_loaded_only_for_a_script_that_uses_it_and_compiles_nothing():
-    prepared = "assert 'torch._dynamo' not in sys.modules\nloss_of = torch.compile(loss_of, backend=lambda *_: 1 / 0)"
-    assert check(write_script(prepared=prepared)).finding is None

@@ -52,9 +52,9 @@ for name, port, words in json.loads(sys.argv[1]):
 print(json.dumps(results))
 """
 COMMANDS = {
-    "equal": ["--shares", "2,1", "train.py", "nothing"],
+    "equal": ["--shares", "2,1", "train.py", "noise"],
     "missing": ["first.py"],
-    **{use: ["train.py", use] for use in ("noise", "data", "inputs", "loss", "error")},
+    **{use: ["train.py", use] for use in ("data", "inputs", "loss", "error")},
 }
 
 
@@ -64,7 +64,7 @@ def checks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("hosts")
     listeners = [socket.create_server(("127.0.0.1", 0)) for _ in COMMANDS]
     commands = [
-        [name, listener.getsockname()[1], [*CHECK, *words]]
+        [name, listener.getsockname()[1], [*CHECK, "--steps", "4", *words]]
         for listener, (name, words) in zip(listeners, COMMANDS.items(), strict=True)
     ]
     for listener in listeners:
@@ -92,9 +92,8 @@ def checks(tmp_path_factory):
     return first
 
 
-@pytest.mark.parametrize("name", ["equal", "noise"])
-def test_workers_on_two_hosts_equal_one_process(checks, name):
-    status, out, _ = checks[name]
+def test_workers_on_two_hosts_equal_one_process(checks):
+    status, out, _ = checks["equal"]
     assert status == 0
     assert "train.py on 2 workers (attic, cellar) and in one process: equal to" in out
 

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.scripts.check import recorder
+from manyhands.scripts.check import output_comparison, recorder
 from manyhands.scripts.check.output_comparison import compare_outputs
 from manyhands.scripts.check.runner import CheckRunner
 from tests.scripts.check.test_check import check
+from tests.waiting import HANG_GUARD_S
 
 #: An epoch has eight steps.
 SCRIPT = """
@@ -43,6 +44,7 @@ for epoch in range(3):
         outputs, targets = map(torch.cat, zip(*[(model(a), b) for a, b in test]))
         correct = int((outputs.argmax(1) == targets).sum())
 """
+FIRST_ADDED_LINE = len(SCRIPT.splitlines()) + 1
 WRONG = {
     "halved": "print(f'accuracy={correct / 125:.3f} in {time.time() - began:.2f} s')",
     "count": "worker.is_main and print(f'Accuracy: {correct}/125')",
@@ -78,7 +80,7 @@ RIGHT = {
     "times": "sum(range(10**7 * worker.size)), print(f'{time.time() - began:.1f} {125 / (time.time() - began):.0f}')",
     "training_accuracy": "print(f'{hits / seen:.3f}', worker.sum(correct))",
     "training_accuracy_of_one": "worker.is_main and print(f'{hits / seen:.3f}')",
-    "durations": "sum(range(10**7 * worker.size**3)), print((datetime.datetime.now() - date).total_seconds(), "
+    "durations": "print((datetime.datetime.now() - date).total_seconds(), "
     "timeit.default_timer() - timer, os.times().elapsed - cpu.elapsed)",
     "text_files": "open(f'own-{worker.rank}.txt', 'a').write(str(correct)); "
     "pathlib.Path('all.txt').write_text(f'{worker.sum(correct)} {time.time()}')",
@@ -95,26 +97,49 @@ RIGHT = {
 
 @pytest.fixture
 def check_ending(tmp_path, monkeypatch):
-    def check_ending(text):
+    def check_ending(text, head=""):
         monkeypatch.chdir(tmp_path)
-        Path("train.py").write_text(SCRIPT + textwrap.indent(text, " " * 8))
+        Path("train.py").write_text(head + SCRIPT + textwrap.indent(text, " " * 8))
         return check(Path("train.py"))
 
     return check_ending
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", WRONG)
-def test_an_output_that_differs_is_found_with_its_line(check_ending, name):
-    finding = check_ending(WRONG[name]).finding
-    assert (finding.code, finding.step) == ("output", 24 if name == "at_the_end" else 8)
-    assert f"train.py:{len(SCRIPT.splitlines()) + 1} " in finding.summary
+@pytest.fixture
+def check_lines(check_ending, monkeypatch):
+    """``check_lines(lines)`` checks one script that has them all.
+
+    It returns the verdict, and by name the step after which a line's output first differs.
+    """
+    compare, comparisons = output_comparison.compare_outputs, []
+
+    def keep_comparison(*traces):
+        comparisons.append(compare(*traces))
+        return comparisons[-1]
+
+    def check_lines(lines):
+        patience = f"import {recorder.__name__} as e; e.MAX_ENDING_S = e.MAX_EXTENSION_S = {HANG_GUARD_S}"
+        verdict = check_ending("\n".join(lines.values()), head=patience)
+        names = {f"train.py:{number}": name for number, name in enumerate(lines, FIRST_ADDED_LINE)}
+        outputs = [difference.expected for difference in reversed(comparisons[-1].differences)]
+        return verdict, {names[output["line"]]: output["updates"] for output in outputs}
+
+    monkeypatch.setattr(output_comparison, "compare_outputs", keep_comparison)
+    return check_lines
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", RIGHT)
-def test_right_outputs_raise_no_alarm(check_ending, name):
-    verdict = check_ending(RIGHT[name])
+def test_each_output_that_differs_is_found_with_its_line(check_lines):
+    verdict, steps = check_lines(WRONG)
+    assert steps == dict.fromkeys(WRONG, 8) | {"at_the_end": 24}
+    assert (verdict.finding.code, verdict.finding.step) == ("output", 8)
+    assert f"train.py:{FIRST_ADDED_LINE} " in verdict.finding.summary
+
+
+@pytest.mark.slow
+def test_right_outputs_raise_no_alarm(check_lines):
+    verdict, steps = check_lines(RIGHT)
+    assert steps == {}
     assert (verdict.finding, verdict.steps) == (None, 24)
     assert "worker 0's part of the training batches" in " ".join(verdict.notes)
     assert "what the script does after" not in verdict.uncovered[0]
@@ -149,11 +174,9 @@ def test_a_learning_rate_from_one_workers_loss_is_found(check_ending):
 
 
 @pytest.mark.slow
-def test_an_evaluation_that_takes_too_long_is_left_out(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def test_an_evaluation_that_takes_too_long_is_left_out(check_ending):
     hurry = f"import {recorder.__name__} as e; e.MAX_EXTENSION_S = 2"
-    Path("train.py").write_text(f"{hurry}{SCRIPT}        import threading; threading.Event().wait()")
-    verdict = check(Path("train.py"))
+    verdict = check_ending("import threading; threading.Event().wait()", head=hurry)
     assert (verdict.finding, verdict.steps) == (None, 5)
     assert "--steps 9" in verdict.notes[-1]
 
