@@ -51,8 +51,8 @@ def test_every_benchmark_and_validation_can_be_imported():
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("family", ["ppo", "pinn", "gpt"])  # without dropout and BatchNorm, which depend on the shards
-def test_all_candidates_have_the_losses_of_eager_pytorch(family, tmp_path):
+def test_all_candidates_have_the_losses_of_eager_pytorch(tmp_path):
+    family = "ppo"  # without dropout and BatchNorm, which depend on the shards
     path = tmp_path / "models.json"
     options = ["--families", family, "--candidates", "loop,train,accelerate,eager,ddp", "--quick", "--json", path]
     done = run("engine.steps", *options, timeout_s=280)
@@ -106,7 +106,14 @@ def run_trainings(*options, folder):
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(  # all but distilgpt2, which is a download
-    "trainings", ["text,molecules,lstm", "gan,resnet,unet", "gpt,dqn,recommender,gcn", "llama,autoencoder"]
+    "trainings",
+    [
+        "recommender,gcn",
+        *(
+            pytest.param(names, marks=pytest.mark.extra)
+            for names in ("text,molecules,lstm", "gan,resnet,unet", "gpt,dqn,llama,autoencoder")
+        ),
+    ],
 )
 def test_whole_trainings_end_with_the_loss_of_the_plain_script(trainings, tmp_path):
     options = ["--trainings", trainings, "--candidates", "plain,tuned,ours", "--fixed-shapes"]
@@ -153,6 +160,7 @@ def test_a_failed_training_is_reported_and_the_next_one_runs(tmp_path, monkeypat
     assert first["metrics"] == second["metrics"]
 
 
+@pytest.mark.extra
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_library_trainings_are_replayed_without_passing_their_models(tmp_path):

@@ -107,31 +107,17 @@ def test_the_accelerated_script_learns_in_native_steps(run):
     assert 0.9 * steps < native <= steps == 230
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "command",
-    [
-        pytest.param(COMMANDS["image_classifier.py"], marks=pytest.mark.e2e("image_classifier.py")),
-        "python image_classifier.py",
-    ],
-)
-def test_the_image_classifier_learns(run, command):
-    assert 0.94 < parse_last("test accuracy", run(command)) <= 1
+@pytest.mark.e2e("image_classifier.py")
+def test_the_image_classifier_learns(run):
+    assert 0.94 < parse_last("test accuracy", run(COMMANDS["image_classifier.py"])) <= 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "command",
-    [
-        pytest.param(COMMANDS["gpt.py"], marks=pytest.mark.e2e("gpt.py")),
-        "manyhands run --workers 2 --strategy 'local(every=8)' gpt.py",
-    ],
-)
-def test_the_gpt_beats_every_bigram_model(run, command):
+@pytest.mark.e2e("gpt.py")
+def test_the_gpt_beats_every_bigram_model(run):
     text = " ".join(" ".join(topics.values()).split())
     firsts = Counter(text[:-1])
     bigram_loss = -sum(n * math.log(n / firsts[a]) for (a, _), n in Counter(pairwise(text)).items()) / (len(text) - 1)
-    output = run(command)
+    output = run(COMMANDS["gpt.py"])
     # English has about one bit per character; a lower loss means that attention sees the future.
     assert math.log(2) < parse_last("test loss", output) < 0.85 * bigram_loss
     assert re.search(r"^sample: The .{200}$", output, re.MULTILINE)

@@ -230,8 +230,9 @@ def test_a_search_tries_only_plans_that_keep_batch_statistics_and_all_workers_bu
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("by_command", [True, False])
-@pytest.mark.parametrize(("machine", "layout"), [("1 core", (4, 1)), ("128 on two sockets", (4, 2))])
+@pytest.mark.parametrize(
+    ("by_command", "machine", "layout"), [(False, "1 core", (4, 1)), (True, "128 on two sockets", (4, 2))]
+)
 def test_a_run_keeps_its_workers_on_another_machine(by_command, machine, layout):
     train = functools.partial(mh.train, progress=False, log="none", checkpoint="end")
     with use_machine("8 GB"):
@@ -252,7 +253,8 @@ def test_a_script_with_batch_statistics_learns_the_same_unless_it_is_warned(capf
         return capfd.readouterr()
 
     alone = float(run("--workers", "1").out)
-    assert on_each_machine(lambda: float(run().out)) == pytest.approx([alone] * 7, abs=1e-12)
+    with use_machine("128 on two sockets"):
+        assert float(run().out) == pytest.approx(alone, abs=1e-12)
     warning = "BatchNorm (1) uses the statistics of the batch, and each of 2 workers sees only 8 of its 16 samples"
     command = [sys.executable, "-m", "manyhands", "run", "--workers", "2", "train.py"]
     assert warning in subprocess.run(command, capture_output=True, text=True, check=True).stderr
@@ -260,7 +262,7 @@ def test_a_script_with_batch_statistics_learns_the_same_unless_it_is_warned(capf
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("data", ["customers.csv", "photos", "reviews.csv", "chats.jsonl"])
+@pytest.mark.parametrize("data", ["customers.csv", "photos", "chats.jsonl"])
 def test_the_manuals_commands_learn_the_same_on_each_machine(data, tmp_path, monkeypatch, capfd):
     pytest.importorskip("peft")
     pytest.importorskip("timm")
@@ -270,12 +272,10 @@ def test_the_manuals_commands_learn_the_same_on_each_machine(data, tmp_path, mon
     monkeypatch.setattr("manyhands.api.tasks.held_out.MAX_TINY_PRODUCTS", 0)  # a tiny table gets one worker anywhere
     chats = [[{"role": "user", "content": x["prompt"]}, {"role": "assistant", "content": "w20"}] for x in files.PAIRS]
     files.write_csv(Path("customers.csv"), ["tenure", "Churn"], [(i % 50, "AB"[i % 50 < 20]) for i in range(80)])
-    files.write_csv(Path("reviews.csv"), ["text", "label"], zip(files.TEXTS, files.LABELS, strict=True))
     files.write_jsonl(Path("chats.jsonl"), [{"messages": messages} for messages in chats])
     files.write_photos(Path("photos"))
     small = {
         "timm:resnet18.a1_in1k": ["timm:test_resnet(pretrained=False)", "--steps", "4"],
-        "hf:sentence-transformers/all-MiniLM-L6-v2": [files.publish(tmp_path / "encoder", "bert")],
         "hf:HuggingFaceTB/SmolLM2-135M-Instruct": [files.publish(tmp_path / "decoder", "llama")],
     }
     lines = [line for block in blocks(FILES_PAGE) if block.language == "sh" for line in commands(block)]

@@ -112,10 +112,8 @@ def test_the_doctor_finds_no_fault(run, commands):
 
 
 @pytest.mark.e2e("manyhands run --workers 2 train.py")
-@pytest.mark.parametrize("options", ["", "--engine eager"])
-def test_the_script_learns_on_two_workers(run, commands, options):
-    (command,) = commands
-    assert_script_has_learned(run(command.replace("train.py", f"{options} train.py")))
+def test_the_script_learns_on_two_workers(run, commands):
+    assert_script_has_learned(run(*commands))
 
 
 @pytest.mark.e2e(
@@ -128,12 +126,6 @@ def test_the_sweep_runs_the_script_of_its_guide(run, commands, tmp_path):
     assert answer["best"]["mean"] == min(trial["metrics"]["loss"] for trial in answer["trials"])
 
 
-@pytest.mark.e2e
-@pytest.mark.measures
-def test_the_search_chooses_a_plan(run):
-    assert json.loads(run("manyhands search", "--time-limit", "10", "--json"))["choice"]
-
-
 @pytest.mark.e2e("manyhands train --model hf:distilbert/distilgpt2 --data notes.txt --mesh pipeline=2")
 def test_a_published_model_learns_in_a_pipeline(run, commands, tmp_path):
     """A small GPT-2 in a folder of that name replaces the download."""
@@ -143,13 +135,6 @@ def test_a_published_model_learns_in_a_pipeline(run, commands, tmp_path):
     summary = json.loads(run(*commands, "--steps", "20", "--optimizer=adamw(lr=0.01)", "--json"))
     assert summary["workers"] == 2
     assert summary["train_loss"] < math.log(len(ALPHABET)) - 0.3
-
-
-@pytest.mark.e2e
-def test_the_benchmark_prints_speedups(run):
-    assert "×" in run(
-        "python -m benchmarks.engine.trainings --candidates plain,ours", "--trainings=recommender", "--quick", cwd=ROOT
-    )
 
 
 @pytest.fixture

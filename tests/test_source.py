@@ -40,19 +40,27 @@ def parse(source: str) -> ast.Module:
     return ast.parse(source)
 
 
+@functools.cache
+def list_examined_nodes(source: str) -> list[ast.AST]:
+    """Return the imports, comparisons and calls of a text."""
+    kinds = ast.Import, ast.ImportFrom, ast.Compare, ast.Call
+    return [node for node in ast.walk(parse(source)) if isinstance(node, kinds)]
+
+
 @pytest.fixture(scope="module", autouse=True)
 def paused_collector():
     """Pause the garbage collector, which would scan the trees of all source files again and again."""
     gc.disable()
     yield
     parse.cache_clear()
+    list_examined_nodes.cache_clear()
     gc.enable()
 
 
 def find_violations(source: str, *, may_print: bool = False) -> list[str]:
     """List each forbidden construct of a file as ``line: description``."""
     violations = []
-    for node in ast.walk(parse(source)):
+    for node in list_examined_nodes(source):
         match node:
             case ast.Import():
                 modules = [alias.name for alias in node.names]
@@ -61,9 +69,10 @@ def find_violations(source: str, *, may_print: bool = False) -> list[str]:
             case _:
                 modules = []
         violations += [f"{node.lineno}: imports {m}" for m in modules if UNPICKLERS & set(m.split("."))]
-        if isinstance(node, ast.Compare) and "strategy.name" in ast.unparse(node):
+        comparison = ast.unparse(node) if isinstance(node, ast.Compare) else ""
+        if "strategy.name" in comparison:
             violations.append(f"{node.lineno}: compares a strategy's name")
-        if isinstance(node, ast.Compare) and "transport" in ast.unparse(node):
+        if "transport" in comparison:
             words = {part.value for part in ast.walk(node) if isinstance(part, ast.Constant)}
             violations += [f"{node.lineno}: compares a transport's name" for _ in words & set(transports)]
         if isinstance(node, ast.Call):
@@ -245,7 +254,7 @@ CORE = {
 @functools.cache
 def imported_from(path: Path) -> set[str]:
     """Return the modules that the ``from … import …`` statements of a file may name."""
-    nodes = [node for node in ast.walk(parse(path.read_text(encoding="utf-8"))) if isinstance(node, ast.ImportFrom)]
+    nodes = [node for node in list_examined_nodes(path.read_text(encoding="utf-8")) if isinstance(node, ast.ImportFrom)]
     return {name for node in nodes for alias in node.names for name in (node.module, f"{node.module}.{alias.name}")}
 
 

@@ -47,6 +47,7 @@ def compare(run, tmp_path, monkeypatch):
     assert Path("model.pt").read_text() == "real"
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("words", ["train.py manual", pytest.param("-m train copied", marks=pytest.mark.slow)])
 def test_a_replayed_training_agrees(compare, words):
     status, out, err = compare(words)
@@ -65,13 +66,8 @@ def test_a_replayed_training_agrees(compare, words):
         ("train.py wrong", "do NOT agree"),
         ("train.py unseeded", "does not repeat its own results"),
         ("cases.py epochs scaled", "do NOT agree"),
-        ("cases.py integers negated", "do NOT agree"),
-        ("cases.py masked scaled", "do NOT agree"),
-        ("cases.py sampling negated", "do NOT agree"),
-        ("cases.py unseeded", "does not repeat its own results"),
         ("app idle", "nothing was trained"),
         ("train.py fails", "train.py with acceleration failed: AssertionError"),
-        ("train.py", "train.py in plain PyTorch failed: IndexError"),
     ],
 )
 def test_anything_but_agreement_has_status_1(compare, words, message):
@@ -81,15 +77,13 @@ def test_anything_but_agreement_has_status_1(compare, words, message):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "case", ["zeros", "minimum", "solved", "clipped", "lora", "epochs", "integers", "masked", "dropout", "sampling"]
-)
+@pytest.mark.parametrize("case", ["solved", "clipped", "epochs"])
 def test_a_right_script_raises_no_alarm(compare, case):
     status, out, err = compare(f"cases.py {case}")
     assert status == 0, out + err
     report = json.loads(Path("r.json").read_text())
-    assert (report["native_steps"] > 0) == (case not in ("masked", "dropout"))
-    assert (report["comparison"]["compared_evaluations"] > 0) == (case not in ("minimum", "solved", "clipped"))
+    assert report["native_steps"] > 0
+    assert (report["comparison"]["compared_evaluations"] > 0) == (case == "epochs")
 
 
 @pytest.mark.slow

@@ -62,7 +62,7 @@ weights = [nn.utils.parameters_to_vector(model.parameters()).tolist() for model 
 print(json.dumps([torch.get_num_threads(), min(threads), weights]))
 """
 STARTING = """
-import sys, torch
+import gc, sys, torch
 model = torch.nn.Linear(2, 2)
 for kind in torch.optim.Adam, torch.optim.Adamax:
     optimizer = kind(model.parameters())
@@ -72,6 +72,7 @@ for kind in torch.optim.Adam, torch.optim.Adamax:
     optimizer.load_state_dict(optimizer.state_dict())
 import ctypes
 print("torch._dynamo" in sys.modules, ctypes.util.__name__, torch.is_grad_enabled())
+print(gc.isenabled(), gc.callbacks, gc.get_threshold())
 import importlib.util
 exists = bool(importlib.util.find_spec("torch.distributed.functional_collectives"))  # in some releases
 assert hasattr(torch.distributed, "functional_collectives") == exists
@@ -101,7 +102,6 @@ def accelerate(*words, status=0):
     [
         pytest.param("fork", 3, marks=needs_posix),
         ("subprocess", 2),
-        pytest.param("spawn", 3, marks=pytest.mark.slow),
         pytest.param("forkserver", 3, marks=[needs_posix, pytest.mark.slow]),
     ],
 )
@@ -251,9 +251,9 @@ def test_trainings_in_threads_share_the_cores_and_learn_what_they_do_alone(monke
 
 @pytest.mark.wide
 @needs_library
-def test_optimizers_do_not_load_the_compiler():
+def test_optimizers_do_not_load_the_compiler_and_the_collector_is_left_alone():
     Path("train.py").write_text(STARTING)
-    assert accelerate("train.py")[0].stdout == "False ctypes.util True\n"
+    assert accelerate("train.py")[0].stdout == f"False ctypes.util True\nTrue [] {gc.get_threshold()}\n"
 
 
 @pytest.mark.e2e("torchvision")
@@ -270,6 +270,7 @@ print("torch._dynamo" in sys.modules, sys.modules["torchvision.ops.roi_align"].i
     assert accelerate("train.py")[0].stdout == "False True\n"
 
 
+@pytest.mark.wide
 def test_a_file_that_needs_the_compilers_classes_still_loads():
     torch.save(torch.nested.nested_tensor([torch.ones(2, 3), torch.ones(4, 3)], layout=torch.jagged), "jagged.pt")
     torch.save(torch.nn.Linear(2, 2).state_dict(), "dense.pt")
@@ -284,11 +285,6 @@ print("torch._dynamo" in sys.modules, torch.load("jagged.pt").values().sum().ite
     if "_rebuild_njt was not an allowed global" in plain.stderr:
         pytest.skip("this torch refuses the file by itself")
     assert accelerate("train.py")[0].stdout == "False 18.0\n"
-
-
-def test_the_collector_is_left_alone():
-    Path("train.py").write_text("import gc, torch; print(gc.isenabled(), gc.callbacks, gc.get_threshold())")
-    assert accelerate("train.py")[0].stdout == f"True [] {gc.get_threshold()}\n"
 
 
 def test_another_active_environment_is_named(monkeypatch, tmp_path):

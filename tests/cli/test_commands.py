@@ -131,16 +131,9 @@ def test_optimizer_listing_shows_whether_it_is_elementwise(run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "transports",
-    [
-        ("single", "shared"),
-        pytest.param(("single", "threads", "shared", "gloo"), marks=pytest.mark.slow),
-    ],
-)
-def test_verify_passes_every_strategy_on_available_transports(run, transports):
-    transport_option = () if "gloo" in transports else ("--transport", ",".join(transports))
-    status, out, _ = run("verify", "--json", *transport_option)
+def test_verify_passes_every_strategy_on_available_transports(run):
+    transports = "single", "threads", "shared", "gloo"
+    status, out, _ = run("verify", "--json")
     result = json.loads(out)
     assert status == 0, out
     assert result["passed"]

@@ -51,6 +51,11 @@ def test_each_form_of_output_tells_rounding_from_a_fault(present):
     assert [judge(plain, fast).outcome for fast in (rounded, wrong)] == ["equal", "different"]
 
 
+def test_evaluations_that_differ_in_two_plain_runs_are_unrepeatable():
+    first, fast, second = (observe(lambda x, factor=factor: x * factor) for factor in (1, 1.1, 1.2))
+    assert judge_runs(first, fast, lambda _: second).outcome == "unrepeatable"
+
+
 def test_a_tie_that_either_perturbation_tips_is_rounding():
     plain, tipped = observe(lambda x: x < 1), observe(lambda x: x <= 1)
     assert judge(plain, tipped, lowered=tipped).outcome == "rounding"

@@ -14,7 +14,7 @@ from torch import nn
 from manyhands.engine.operators.common.user_code import find_user_method
 
 DEADLINE_S = 300
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3 * DEADLINE_S)]
+pytestmark = [pytest.mark.slow, pytest.mark.extra, pytest.mark.timeout(3 * DEADLINE_S)]
 
 MANYHANDS = os.environ.get("MANYHANDS_TEST_COMMAND", Path(sys.executable).with_name("manyhands"))
 STEPS, MIN_REPLAYED = 60, 55

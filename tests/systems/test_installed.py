@@ -88,6 +88,7 @@ def test_the_native_library_loads():
     assert library.load() is not None, library.explain_missing()
 
 
+@pytest.mark.extra
 def test_a_script_gives_the_same_weights_accelerated_and_on_two_workers():
     plain = json.loads(run(sys.executable, "my träin.py").stdout)
     accelerated = run(*MANYHANDS, "accelerate", "my träin.py")
@@ -104,6 +105,7 @@ def test_the_python_of_the_readme_runs(folder):
     assert (folder / "runs/first/summary.json").is_file()
 
 
+@pytest.mark.extra
 def test_a_table_is_learned_resumed_and_applied(folder):
     rows = "".join(f"{n % 10},{'größer' if n % 10 > 4 else 'klein'}\n" for n in range(400))
     (folder / "maße.csv").write_text(f"size,label\n{rows}", encoding="utf-8")
@@ -114,6 +116,7 @@ def test_a_table_is_learned_resumed_and_applied(folder):
     assert (folder / "antwort ü.csv").read_text(encoding="utf-8").splitlines()[-1].startswith("400,größer,")
 
 
+@pytest.mark.extra
 def test_the_study_runs_natively(folder):
     short = ("--quick", "--steps=6", "--no-predict", f"--time-limit={UNREACHABLE_TIMEOUT_S}")
     lines = run(*MANYHANDS, "study", *short, "--out=study").stdout.splitlines()
@@ -126,6 +129,7 @@ def is_unlocked(path):
         return file_system.lock_file(file.fileno())
 
 
+@pytest.mark.extra
 @pytest.mark.parametrize("ending", ["ctrl-c", "kill"])
 def test_workers_end_with_their_launcher(folder, ending):
     words = [*MANYHANDS, "run", "--workers=2", "endless.py", ending]

@@ -67,6 +67,7 @@ def test_a_check_passes_and_redirects_paths_relative_to_a_descriptor(run, tmp_pa
     assert not (tmp_path / "written").exists()
 
 
+@pytest.mark.extra
 def test_the_study_runs(run):
     text = run("", "study", "--quick", "--steps=6", "--no-predict", f"--time-limit={UNREACHABLE_TIMEOUT_S}")
     assert re.search(r"^synchronous +\d+ +\w+ +[\d.]+ %", text, re.MULTILINE), text

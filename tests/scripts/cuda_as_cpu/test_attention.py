@@ -41,8 +41,9 @@ def prepare(function, is_compiled):
     return torch.compile(function, backend="aot_eager", fullgraph=True) if is_compiled else function
 
 
-@pytest.mark.parametrize("is_compiled", [False, True])
-@pytest.mark.parametrize("kind", ["mask", "return_lse", "return_aux"])
+@pytest.mark.parametrize(
+    ("kind", "is_compiled"), [("mask", False), ("return_lse", False), ("return_aux", False), ("return_aux", True)]
+)
 def test_masks_grouped_heads_and_learned_biases(kind, is_compiled):
     *inputs, bias = leaves = make_leaves((2, 4, LENGTH, 8), (2, 2, LENGTH, 8), (2, 2, LENGTH, 6), (4, LENGTH))
 

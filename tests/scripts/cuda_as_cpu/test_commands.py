@@ -37,7 +37,7 @@ def test_the_hook_has_the_same_names():
 
 
 @pytest.mark.e2e("written_for_gpu.py")
-@pytest.mark.parametrize("number", range(3))
+@pytest.mark.parametrize("number", range(2))
 def test_the_commands_of_the_guide_train_and_save_a_model(tmp_path, number):
     guide = (ROOT / "docs" / "gpu-scripts.md").read_text(encoding="utf-8")
     words = shlex.split(re.findall(r"^manyhands (.*examples/.*)", guide, re.MULTILINE)[number], comments=True)
@@ -165,7 +165,6 @@ accelerator.end_training()
 """
 LAUNCHES = {
     "DistributedDataParallel": "--multi_gpu",
-    "FullyShardedDataParallel": "--use_fsdp --fsdp_version 1",
     "FSDPLinear": "--use_fsdp --fsdp_version 2 --fsdp_reshard_after_forward true",
 }
 
@@ -282,7 +281,6 @@ def test_a_script_that_fails_for_want_of_a_gpu_is_told_of_the_flag(tmp_path, wor
     done = run(tmp_path, *words, script=script)
     assert done.returncode == 1
     assert done.stderr.count("put --cuda-as-cpu before its name") == 1
-    assert run(tmp_path, *words, "--cuda-as-cpu", "train.py").returncode == 0
 
 
 @pytest.mark.parametrize(

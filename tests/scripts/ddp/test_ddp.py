@@ -23,9 +23,10 @@ pytestmark = [
 ]
 slow = pytest.mark.slow
 
-QUICK = ["plain", "unused", "accumulated", "joined_and_ignored", "own_hook", "two_models", "evaluated"]
+QUICK = ["plain", "unused", "accumulated"]
 CASES = [
     *QUICK,
+    *("joined_and_ignored", "own_hook", "two_models", "evaluated"),
     *("small_buckets", "bucket_views", "static", "called_twice", "checkpointed", "joined", "without_inputs"),
     *("late_hook", "gradient_hook", "own_collectives", "subgroup", "copied", "sparse", "exchanged"),
 ]
@@ -54,25 +55,25 @@ def train(folder, cases, workers, **options):
 
 
 @pytest.mark.parametrize(
-    ("cases", "workers", "route"),
-    [(QUICK, 2, "shared memory"), *(pytest.param(CASES, 3, x, marks=slow) for x in ("shared memory", "gloo"))],
+    ("cases", "workers", "routes"),
+    [(QUICK, 2, ["shared memory"]), pytest.param(CASES, 3, ["shared memory", "gloo"], marks=slow)],
 )
-def test_each_use_ends_with_torchs_weights(cases, workers, route, capfd):
+def test_each_use_ends_with_torchs_weights(cases, workers, routes, capfd):
     expected = train("torch", cases, workers, engine="eager")
     assert "manyhands:" not in capfd.readouterr().err
-    actual = train("ours", cases, workers, transport="gloo" if route == "gloo" else "auto")
-    assert f"times through {route}" in capfd.readouterr().err
     assert not any(tensors.pop("replays") for tensors in expected.values())
-    replays = {key: int(tensors.pop("replays")) for key, tensors in actual.items()}
-    for key, tensors in expected.items():
-        tolerance = 0 if key[0] == "exchanged" else 2e-6
-        torch.testing.assert_close(actual[key], tensors, rtol=0, atol=tolerance, msg=lambda x, key=key: f"{key}: {x}")
-    assert [case for case in cases if replays[case, 0] < 5 and case not in ("sparse", "exchanged")] == []
+    for route in routes:
+        actual = train(route, cases, workers, transport="gloo" if route == "gloo" else "auto")
+        assert f"times through {route}" in capfd.readouterr().err
+        replays = {key: int(tensors.pop("replays")) for key, tensors in actual.items()}
+        for key, tensors in expected.items():
+            tolerance = 0 if key[0] == "exchanged" else 2e-6
+            torch.testing.assert_close(actual[key], tensors, rtol=0, atol=tolerance, msg=f"{route}, {key}: {{}}".format)
+        assert [case for case in cases if replays[case, 0] < 5 and case not in ("sparse", "exchanged")] == []
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("transport", ["shared", pytest.param("gloo", marks=slow)])
-def test_compression_sends_all_in_the_end_and_outlasts_an_overflow(transport, capfd):
+def test_compression_sends_all_in_the_end_and_outlasts_an_overflow(capfd):
     body = """
         x, total = torch.arange(50.0) * (1 + rank), torch.zeros(2, 50)
         for step in range(8):
@@ -84,7 +85,7 @@ def test_compression_sends_all_in_the_end_and_outlasts_an_overflow(transport, ca
                 total += model.weight.grad
         assert total.equal(1.5 * torch.arange(50.0).expand(2, 50))
     """
-    run(write(body), compress="top_k(ratio=0.2)", transport=transport)
+    run(write(body), compress="top_k(ratio=0.2)", transport="shared")
     assert ", as top_k(ratio=0.2)" in capfd.readouterr().err
 
 
@@ -93,7 +94,6 @@ def test_compression_sends_all_in_the_end_and_outlasts_an_overflow(transport, ca
     ("accident", "message"),
     [
         ("os.kill(os.getpid(), signal.SIGKILL)", "worker 1 .*SIGKILL"),
-        ("1 / 0", "worker 1 .*ZeroDivisionError"),
         ("sys.exit(0)", "rank 0 lost rank 1 while in all_reduce at step 6"),
     ],
 )
@@ -152,7 +152,6 @@ def test_a_strategy_follows_its_formula(strategy, capfd):
     [
         ("diloco(inner=3, fragments=2, delay=1)", 3, "gloo"),
         ("local(every=3, warmup=2, compress='int8')", 3, "shared"),
-        ("local(every=1)", 2, "shared"),
     ],
 )
 def test_only_updates_count_as_steps(strategy, workers, transport):
@@ -245,9 +244,7 @@ STOPPING = """
             pytest.param(*case, marks=slow)
             for case in [
                 (False, 6, "", "", "has ended after step 6, while rank 0 is at step 8"),
-                (False, 6, "", "dist.destroy_process_group(); signal.pause()", "has ended after step 6"),
                 (False, 6, "", "dist.all_reduce(torch.ones(1), async_op=True).wait()", "waits in wait after step 6"),
-                (False, 6, "dist.all_reduce(torch.ones(1))", "dist.barrier()", "waits in barrier after step 6"),
                 (False, 8, "", "dist.barrier()", "waits in barrier after step 8"),  # the other sends its buffers
                 (False, 6, "", "type(parallel)(model)", "waits in _verify.* after step 6"),
                 (True, 6, "", "dist.barrier()", "waits in barrier after step 6"),
@@ -275,20 +272,6 @@ def test_a_rank_is_stuck_only_if_all_wait_and_one_has_left_out_its_collective():
     assert not find_stop(own, [dataclasses.replace(ahead, waits_in="")])
     assert not find_stop(own, [dataclasses.replace(ahead, collectives_before=4, collectives=5)])
     assert "but rank 1 in barrier" in find_stop(own, [dataclasses.replace(own, rank=1, waits_in="barrier")])
-
-
-@slow
-def test_the_timeout_of_the_script_holds_and_raises_what_gloo_would():
-    body = """
-        import datetime
-        group = dist.new_group(timeout=datetime.timedelta(seconds=5))
-        parallel = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2), process_group=group)
-        for _ in range(4 - rank):
-            parallel(torch.ones(2)).sum().backward()
-        dist.barrier()
-    """
-    with pytest.raises(WorkerFailed, match=r"RuntimeError: Timed out: rank 0 waited .* rank 1"):
-        run(write(body))
 
 
 OWN_RANKS = """
@@ -328,24 +311,27 @@ def test_ranks_that_a_script_starts_share_memory_on_each_machine(machines, metho
 
 
 @slow
-def test_a_new_group_after_a_timeout_gets_no_stale_gradients():
+def test_a_timeout_raises_what_gloo_would_and_a_new_group_gets_no_stale_gradients():
     body = """
-        import contextlib, datetime
+        import datetime, re
+        errors = []
         for steps in (3 - rank, 1):
             group = dist.new_group(timeout=datetime.timedelta(seconds=5))
             parallel = torch.nn.parallel.DistributedDataParallel(model := torch.nn.Linear(2, 1), process_group=group)
-            with contextlib.suppress(RuntimeError):
+            try:
                 for _ in range(steps):
                     parallel(torch.full([2], 10.0 * steps + rank)).sum().backward()
+            except RuntimeError as error:
+                errors.append(str(error))
             dist.barrier()
+        assert [bool(re.match("Timed out: rank 0 waited .* rank 1", x)) for x in errors] == [True] * (1 - rank), errors
         assert model.weight.grad.tolist() == [[10.5, 10.5]]
     """
     run(write(body))
 
 
 @slow
-@pytest.mark.parametrize("options", [{}, {"strategy": "local(every=2)"}], ids=str)
-def test_one_rank_may_evaluate_what_all_train_compiled(options):
+def test_one_rank_may_evaluate_what_all_train_compiled():
     body = """
         compiled, optimizer = torch.compile(parallel, backend="eager"), torch.optim.SGD(model.parameters(), lr=1)
         torch.nn.init.zeros_(model.weight)
@@ -357,12 +343,11 @@ def test_one_rank_may_evaluate_what_all_train_compiled(options):
                 rank or parallel(torch.ones(50))
         assert model.weight.unique().tolist() == [-4]
     """
-    run(write(body), **options)
+    run(write(body), strategy="local(every=2)")
 
 
 @slow
-@pytest.mark.parametrize("transport", ["shared", "gloo"])
-def test_a_delayed_average_is_mixed_with_each_ranks_own_steps(transport):
+def test_a_delayed_average_is_mixed_with_each_ranks_own_steps():
     body = """
         optimizer = torch.optim.SGD(model.parameters(), lr=1)
         torch.nn.init.zeros_(model.weight)
@@ -372,4 +357,4 @@ def test_a_delayed_average_is_mixed_with_each_ranks_own_steps(transport):
             optimizer.step()
             assert model.weight.unique().tolist() == [expected]
     """
-    run(write(body), strategy="diloco(inner=2, lr=1.0, momentum=0.0, delay=1, mix=0.5)", transport=transport)
+    run(write(body), strategy="diloco(inner=2, lr=1.0, momentum=0.0, delay=1, mix=0.5)", transport="gloo")

@@ -41,13 +41,12 @@ def train(folder, cases, workers, **options):
 
 
 @pytest.mark.parametrize(
-    ("count", "workers"),
-    [pytest.param(7, 2, marks=pytest.mark.wide), *(pytest.param(None, n, marks=pytest.mark.slow) for n in (2, 3, 4))],
+    ("cases", "workers"),
+    [pytest.param([*CASES][:7], 2, marks=pytest.mark.wide), pytest.param([*CASES][7:], 3, marks=pytest.mark.slow)],
 )
-def test_replicas_are_equal_and_have_torchs_weights(tmp_path, monkeypatch, count, workers):
+def test_replicas_are_equal_and_have_torchs_weights(tmp_path, monkeypatch, cases, workers):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]), prepend=":")
-    cases = list(CASES)[:count]
     expected = train("torch", cases, workers, engine="eager")
     # With this transport each rank counts as a machine.
     actual = train("ours", cases, workers, transport="gloo", strategy="synchronous(factors=True)")
@@ -94,9 +93,9 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("machines", ["ab", "aab"])
 @pytest.mark.parametrize(
-    ("accident", "status"), [("pass", 0), ("1 / 0", 1), ("os.kill(os.getpid(), signal.SIGKILL)", -9)]
+    ("machines", "accident", "status"),
+    [("aab", "pass", 0), ("ab", "1 / 0", 1), ("aab", "os.kill(os.getpid(), signal.SIGKILL)", -9)],
 )
 def test_rank_that_ends_inside_a_backward_pass_ends_all_without_a_launcher(
     tmp_path, monkeypatch, machines, accident, status

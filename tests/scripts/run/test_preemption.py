@@ -34,8 +34,13 @@ os.mkdir("saved")
 """
 
 
-@pytest.mark.parametrize("name", ["SIGTERM", pytest.param("SIGUSR1", marks=pytest.mark.slow)])
-@pytest.mark.parametrize(("flag", "head"), LAUNCHERS)
+@pytest.mark.parametrize(
+    ("flag", "head", "name"),
+    [
+        pytest.param(*launcher.values, name, id=launcher.id, marks=launcher.marks)
+        for launcher, name in zip(LAUNCHERS, ("SIGTERM", "SIGTERM", "SIGUSR1"), strict=True)
+    ],
+)
 def test_a_script_can_take_further_batches_after_a_signal(flag, head, name):
     Path("train.py").write_text(head + SAVES_LATER)
     with started([*RUN, flag, "train.py", str(signal.Signals[name].value)]) as process:

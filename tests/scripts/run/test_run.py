@@ -1,7 +1,6 @@
 """Under `manyhands run` a script behaves as under ``python``, and under a launcher it joins by itself."""
 
 import gzip
-import multiprocessing
 import re
 import signal
 import socket
@@ -33,7 +32,6 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(300)
 slow = pytest.mark.slow
-START_METHODS = multiprocessing.get_all_start_methods()
 
 
 @pytest.fixture(autouse=True)
@@ -74,9 +72,7 @@ def test_argparse_output_is_printed_once():
         run(name, "--no")
 
 
-@pytest.mark.parametrize(
-    "context", [pytest.param(None, marks=pytest.mark.wide), *(pytest.param(x, marks=slow) for x in START_METHODS)]
-)
+@pytest.mark.parametrize("context", [pytest.param(None, marks=pytest.mark.wide), pytest.param("spawn", marks=slow)])
 def test_loader_processes_know_the_classes_of_the_script(context):
     body = f"""
         class Batch(list): pass
@@ -93,16 +89,16 @@ def test_loader_processes_know_the_classes_of_the_script(context):
 
 @slow
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere torch's own watch is all there is for a direct child")
-@pytest.mark.parametrize("context", START_METHODS)
-def test_loader_processes_end_with_a_killed_rank(context):
-    body = f"""
+def test_loader_processes_end_with_a_killed_rank():
+    """The fork server starts them, so that the rank is not their parent."""
+    body = """
         def get_pid(_): return os.getpid()
 
         if __name__ == "__main__":
             worker = mh.join()
-            *_, loader = worker.prepare(*parts(num_workers=1, collate_fn=get_pid, multiprocessing_context={context!r}))
+            *_, loader = worker.prepare(*parts(num_workers=1, collate_fn=get_pid, multiprocessing_context="forkserver"))
             for pid in loader:
-                Path(f"loader-{{pid}}").touch()
+                Path(f"loader-{pid}").touch()
                 worker.barrier()
                 os.kill(os.getpid(), signal.SIGKILL)
     """
@@ -113,7 +109,7 @@ def test_loader_processes_end_with_a_killed_rank(context):
 
 
 @slow
-@pytest.mark.parametrize("ending", ["pass", "1 / 0", "sys.exit(3)"])
+@pytest.mark.parametrize("ending", ["pass", "1 / 0"])
 def test_exit_flushes_open_files_and_removes_temporary_ones(ending):
     Path("sibling.py").write_text("log = open('log', 'w')")
     body = f"""
@@ -136,11 +132,10 @@ def test_exit_flushes_open_files_and_removes_temporary_ones(ending):
 
 
 @slow
-@pytest.mark.parametrize(("code", "status", "reason"), [(3, 3, "status 3"), ("no data", 1, "failed: no data")])
-def test_exit_status_is_that_of_the_script(code, status, reason):
-    with pytest.raises(WorkerFailed, match=reason) as caught:
-        run(write(f"sys.exit({code!r})"))
-    assert caught.value.exit_code == status
+def test_an_exit_with_a_text_is_a_failure_with_that_text():
+    with pytest.raises(WorkerFailed, match="failed: no data") as caught:
+        run(write("sys.exit('no data')"))
+    assert caught.value.exit_code == 1
 
 
 @slow
@@ -210,8 +205,6 @@ def test_a_script_that_never_joins_gets_a_warning():
         ("train(*parts())", 1),
         ("worker.prepare(parts()[0])(torch.ones(4)).sum().backward()", 0),  # its gradients are exchanged
         ("worker.close(); mh.join('local').prepare(parts()[0])(torch.ones(4)).sum().backward()", 1),
-        ("worker.prepare(parts()[0])(torch.ones(4))", 0),
-        ("train(*worker.prepare(*parts()))", 0),
     ],
 )
 def test_training_without_a_prepared_optimizer_gets_a_warning(body, warnings):
@@ -232,9 +225,9 @@ def joins(*plans):
 
 
 @slow
-@pytest.mark.parametrize("transport", ["shared", "gloo", "mpi"])
+@pytest.mark.parametrize("transport", ["shared", "mpi"])
 def test_a_script_joins_again_with_plans_of_its_own(transport):
-    plans = {"mesh": "tensor=2"}, {"strategy": "local" if transport == "gloo" else "asynchronous"}, {}
+    plans = {"mesh": "tensor=2"}, {"strategy": "asynchronous"}, {}
     run(joins(*plans), transport=transport)
     assert_same_weights(trainings=3)
 

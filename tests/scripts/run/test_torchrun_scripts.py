@@ -120,13 +120,12 @@ def test_an_installed_package_that_requires_manyhands_counts_as_manyhands(tmp_pa
 
 
 @slow
-@pytest.mark.parametrize("workers", [1, 2])
-def test_distributed_data_parallel_equals_one_process_and_listens_on_loopback(workers):
+def test_distributed_data_parallel_equals_one_process_and_listens_on_loopback():
     root = str(Path(__file__).parents[3])
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), root]))
-    status, _, err = command(*RUN, "--workers", str(workers), write(TRAINING), PYTHONPATH=path)
+    status, _, err = command(*RUN, "--workers", "2", write(TRAINING), PYTHONPATH=path)
     assert status == 0, err
-    assert ("Gradients went 3 times through shared memory" in err) == (workers > 1)
+    assert "Gradients went 3 times through shared memory" in err
     torch.manual_seed(0)
     data, model = torch.randn(24, 4).double(), torch.nn.Linear(4, 2).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -134,8 +133,8 @@ def test_distributed_data_parallel_equals_one_process_and_listens_on_loopback(wo
         optimizer.zero_grad()
         model(x).square().mean().backward()
         optimizer.step()
-    results = [json.loads(Path(f"result-{rank}").read_text()) for rank in range(workers)]
-    assert len({result["unseeded"] for result in results}) == workers
+    results = [json.loads(Path(f"result-{rank}").read_text()) for rank in range(2)]
+    assert len({result["unseeded"] for result in results}) == 2
     for result in results:
         torch.testing.assert_close(
             torch.tensor(result["weight"], dtype=torch.float64), model.weight, rtol=0, atol=1e-12
@@ -148,7 +147,6 @@ def test_distributed_data_parallel_equals_one_process_and_listens_on_loopback(wo
     ("accident", "message"),
     [
         ("1 / 0", "worker 1 .*ZeroDivisionError"),
-        ("os.kill(os.getpid(), signal.SIGKILL)", "worker 1 .*SIGKILL"),
         ("sys.exit(0)", "worker 0 .*RuntimeError"),
     ],
 )

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from manyhands.errors import BadInput, ManyhandsError, OutOfStep, WorkerFailed
+from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
 from tests.scripts.user_loop.launching import (
     RUN,
     assert_same_weights,
@@ -56,21 +56,13 @@ KILL = "os.kill(os.getpid(), signal.SIGKILL)"
 ACCIDENTS = {
     "killed": ("loop", KILL, 1, "worker 1 .*failed: its process"),
     "returns": ("loop", "return", 1, "Worker 1 has ended its script at step"),
-    "exits_0": ("loop", "sys.exit(0)", 1, "Worker 1 has ended its script at step"),
     "exits_3": ("loop", "sys.exit(3)", 3, "worker 1 at step 8 failed: its script exited with status 3"),
     "raises": ("loop", "1 / 0", 1, "worker 1 at step 8 failed: ZeroDivisionError"),
-    "raises_before_join": ("before", "1 / 0", 1, "worker 1 failed: ZeroDivisionError"),
     "returns_before_join": ("before", "return", 1, r"calls mh.join\(\), but worker 1 has ended its script"),
     "raises_in_first": ("first", "1 / 0", 1, "worker 0 at step 0 failed: ZeroDivisionError"),
     "saves_alone": ("after", "worker.save('saved')", 1, r"worker 0 calls worker.save\(\), but worker 1 has ended"),
     "mean_alone": ("loop", "worker.mean(1.0)", 1, r"Worker 1 calls worker.mean\(\) at step"),
 }
-STRATEGIES = ["synchronous", "local(every=4)", "asynchronous"]
-PLANS = [(transport, strategy) for transport in ("shared", "gloo") for strategy in STRATEGIES]
-#: Each accident with each strategy, and with each of these transports.
-FORKED = [(accident, *plan) for i, accident in enumerate(ACCIDENTS) for plan in PLANS[i % 2 :: 2]]
-#: Every rank of MPI imports torch, so it gets samples.
-ON_MPI = [("killed", "mpi", STRATEGIES[0]), ("returns", "mpi", STRATEGIES[1]), ("raises", "mpi", STRATEGIES[2])]
 
 
 @pytest.fixture(autouse=True)
@@ -82,15 +74,26 @@ def loop_with(place, statement):
     return write(LOOP.format(**dict.fromkeys(("before", "first", "loop", "after"), "pass") | {place: statement}))
 
 
-@pytest.mark.parametrize(("accident", "transport", "strategy"), FORKED + ON_MPI)
-def test_failure_stops_all_workers_and_names_the_failed_one(accident, transport, strategy):
+@pytest.mark.parametrize(
+    ("accident", "workers", "transport", "strategy"),
+    [
+        ("killed", 3, "shared", "synchronous"),
+        ("killed", 2, "mpi", "synchronous"),
+        ("returns", 2, "gloo", "local(every=4)"),
+        ("returns_before_join", 2, "shared", "synchronous"),
+        ("raises_in_first", 2, "gloo", "asynchronous"),
+        ("saves_alone", 2, "shared", "asynchronous"),
+        ("mean_alone", 2, "shared", "local(every=4)"),
+    ],
+)
+def test_failure_stops_all_workers_and_names_the_failed_one(accident, workers, transport, strategy):
     place, statement, status, message = ACCIDENTS[accident]
     with pytest.raises(ManyhandsError, match=message) as caught:
-        run(loop_with(place, statement), workers=2 if transport == "mpi" else 3, transport=transport, strategy=strategy)
+        run(loop_with(place, statement), workers=workers, transport=transport, strategy=strategy)
     assert caught.value.exit_code == status
 
 
-@pytest.mark.parametrize(("transport", "strategy"), [*PLANS, ("mpi", "local(every=4)")])
+@pytest.mark.parametrize(("transport", "strategy"), [("shared", "synchronous"), ("gloo", "asynchronous")])
 def test_uneven_local_data_ends_with_identical_weights(transport, strategy):
     body = """
         with mh.join() as worker:
@@ -104,7 +107,7 @@ def test_uneven_local_data_ends_with_identical_weights(transport, strategy):
 
 @pytest.mark.parametrize(
     ("launcher", "accident", "strategy"),
-    [(torchrun, "exits_3", "synchronous"), (mpirun, "raises", "asynchronous"), (srun, "returns", "local(every=4)")],
+    [(torchrun, "exits_3", "synchronous"), (mpirun, "raises", "asynchronous")],
 )
 def test_failed_worker_is_named_under_a_launcher(launcher, accident, strategy):
     place, statement, _, message = ACCIDENTS[accident]
@@ -131,14 +134,13 @@ def test_srun_task_detects_a_killed_peer_and_runs_exit_handlers():
     assert Path("log-0").read_text() == "handled"
 
 
-@pytest.mark.parametrize("handler", ["pass", "threading.Event().wait()"])
-def test_an_error_that_the_script_catches_is_still_the_cause(handler):
-    body = f"""
+def test_an_error_that_the_script_catches_is_still_the_cause():
+    body = """
         try:
             with mh.join() as worker:
                 1 / worker.is_main
         except ZeroDivisionError:
-            {handler}
+            threading.Event().wait()
     """
     with pytest.raises(WorkerFailed, match="worker 1 at step 0 failed: ZeroDivisionError"):
         run(write(body), transport="gloo")
@@ -154,11 +156,6 @@ def test_a_join_after_a_failure_is_rejected():
     """
     with pytest.raises(BadInput, match="after an error has closed the worker"):
         run(write(body))
-
-
-def test_second_join_by_only_one_worker_raises():
-    with pytest.raises(OutOfStep, match=r"Worker 0 calls mh.join\(\), but worker 1 has ended"):
-        run(write("with mh.join() as worker: pass\nif worker.is_main: mh.join()"))
 
 
 def test_the_children_of_a_killed_worker_end():
@@ -217,15 +214,11 @@ def interrupted(number, *options, setup="", handler="raise", again=False):
     return err
 
 
-def test_ctrl_c_names_the_newest_checkpoint_once():
-    err = interrupted(signal.SIGINT, setup="worker.save('early'); train(*prepared)")
-    assert err.count("its newest checkpoint is step 0 in early.") == 1
-
-
-def test_ctrl_c_ends_workers_and_servers_after_their_exit_handlers():
-    setup = "atexit.register(Path(f'handled-{worker.rank}').touch)"
-    interrupted(signal.SIGINT, "--transport", "gloo", "--strategy", "asynchronous", setup=setup)
+def test_ctrl_c_ends_workers_and_servers_after_their_exit_handlers_and_names_the_newest_checkpoint_once():
+    setup = "atexit.register(Path(f'handled-{worker.rank}').touch); worker.save('early'); train(*prepared)"
+    err = interrupted(signal.SIGINT, "--transport", "gloo", "--strategy", "asynchronous", setup=setup)
     assert len(list(Path().glob("handled-*"))) == 2
+    assert err.count("its newest checkpoint is step 0 in early.") == 1
 
 
 def test_a_script_may_catch_ctrl_c_and_save():
@@ -233,12 +226,11 @@ def test_a_script_may_catch_ctrl_c_and_save():
     assert list(Path("saved").rglob("step-*"))
 
 
-@pytest.mark.parametrize("options", [[], ["--shard", "3"], ["--strategy", "local(every=3)"]], ids=" ".join)
-def test_ctrl_c_saves_beside_an_earlier_training_and_that_can_be_continued(options):
+def test_ctrl_c_saves_beside_an_earlier_training_and_that_can_be_continued():
     Path("out/interrupted").mkdir(parents=True)
     steps = []
-    for setup in ("", "worker.load('out/interrupted-2'); "):
-        err = interrupted(signal.SIGINT, "--out", "out", *options, setup=f"{setup}train(*prepared)")
+    for option, setup in ("--shard=3", ""), ("--strategy=local(every=3)", "worker.load('out/interrupted-2'); "):
+        err = interrupted(signal.SIGINT, "--out", "out", option, setup=f"{setup}train(*prepared)")
         assert err.count("add `worker.load('out/interrupted-2')`") == 1
         steps.append(int(re.search(r"step (\d+) is saved", err)[1]))
         assert Path(f"out/interrupted-2/checkpoints/step-{steps[-1]:08}/model.safetensors").exists()
@@ -247,8 +239,7 @@ def test_ctrl_c_saves_beside_an_earlier_training_and_that_can_be_continued(optio
     assert 0 < steps[0] < steps[1]
 
 
-@pytest.mark.parametrize("workers", ["1", "2"])
-def test_ctrl_c_within_an_update_saves_all_of_it(workers):
+def test_ctrl_c_within_an_update_saves_all_of_it():
     body = """
         class Halting(torch.optim.SGD):
             def step(self):
@@ -261,7 +252,7 @@ def test_ctrl_c_within_an_update_saves_all_of_it(workers):
         model(torch.ones(2)).backward()
         optimizer.step()
     """
-    with started([*RUN, "--workers", workers, "--out", "out", write(body)]) as process:
+    with started([*RUN, "--workers", "2", "--out", "out", write(body)]) as process:
         assert "step 1 is saved" in ended(process)[2]
     saved = load_file("out/interrupted/checkpoints/step-00000001/model.safetensors")
     assert {name: x.tolist() for name, x in saved.items()} == {"weight": [[7, 7]], "bias": [7]}

@@ -56,6 +56,9 @@ CASES = [
     if on == "shared"
     or (text in ON_ALL_TRANSPORTS and text != "hogwild" and (text, on) != ("asynchronous_gossip", "gloo"))
 ]
+#: A compressor's state has to be in a checkpoint. In all other respects one of them stands for the rest.
+OTHER_COMPRESSORS = {f"synchronous(compress='{name}')" for name in compressors} - ON_ALL_TRANSPORTS
+STRATEGY_CASES = [case for case in CASES if case.values[0] not in OTHER_COMPRESSORS]
 
 
 def size_for(text):
@@ -96,7 +99,7 @@ def both_loops(worker):
 
 
 @pytest.mark.covering(at_most=3)
-@pytest.mark.parametrize(("text", "on"), CASES)
+@pytest.mark.parametrize(("text", "on"), STRATEGY_CASES)
 def test_strategy_matches_mh_train_in_weights_and_traffic(text, on):
     strategy, results = parse_strategy(text), on_workers(both_loops, size_for(text), text, on=on)
     first = results[0]
@@ -201,7 +204,7 @@ def irregular(worker):
     return weights(model)
 
 
-@pytest.mark.parametrize(("text", "on"), [case for case in CASES if "sharded" not in case.values[0]])
+@pytest.mark.parametrize(("text", "on"), [case for case in STRATEGY_CASES if "sharded" not in case.values[0]])
 def test_workers_may_skip_batches_break_and_evaluate_alone(text, on):
     results = on_workers(irregular, size_for(text), text, on=on)
     assert_all_equal(results, results[0])

@@ -1,6 +1,5 @@
 """However a loss is written, the workers' gradient is that of the whole batch, or a warning says why it may not be."""
 
-import functools
 import inspect
 from types import SimpleNamespace
 
@@ -170,18 +169,19 @@ def named_losses(worker, names, batch, n):
 SHARES = {"even": (2, 18, 54), "uneven": (3, 13, 54)}
 
 
-@functools.cache
-def results_of(shares):
+def train_both_ways(name, shares):
+    """Return the weights of each worker, those of one process, and the warnings."""
     size, batch, n = SHARES[shares]
-    options = {"names": tuple(LOSSES), "batch": batch, "n": n}
-    of_workers, expected = on_workers(named_losses, size, **options), plain(named_losses, **options)
-    return {name: ([r[k][0] for r in of_workers], expected[k][0], of_workers[0][k][1]) for k, name in enumerate(LOSSES)}
+    options = {"names": (name,), "batch": batch, "n": n}
+    of_workers, messages = zip(*(result for (result,) in on_workers(named_losses, size, **options)), strict=True)
+    ((expected, _),) = plain(named_losses, **options)
+    return of_workers, expected, messages[0]
 
 
 @pytest.mark.parametrize("shares", SHARES)
 @pytest.mark.parametrize("name", EXACT)
 def test_common_losses_equal_one_process_without_a_warning(name, shares):
-    results, expected, messages = results_of(shares)[name]
+    results, expected, messages = train_both_ways(name, shares)
     assert_all_equal(results, expected)
     assert messages == []
 
@@ -189,10 +189,10 @@ def test_common_losses_equal_one_process_without_a_warning(name, shares):
 @pytest.mark.wide
 @pytest.mark.parametrize("name", AMBIGUOUS)
 def test_unequal_shares_show_whether_a_factor_is_a_count(name):
-    results, expected, messages = results_of("uneven")[name]
+    results, expected, messages = train_both_ways(name, "uneven")
     assert_all_equal(results, expected)
     assert messages == []
-    results, expected, (message,) = results_of("even")[name]
+    results, expected, (message,) = train_both_ways(name, "even")
     assert_all_equal(results, expected)
     assert "is taken for" in message
 
@@ -200,7 +200,7 @@ def test_unequal_shares_show_whether_a_factor_is_a_count(name):
 @pytest.mark.parametrize("shares", SHARES)
 @pytest.mark.parametrize("cause", INEXACT)
 def test_other_losses_get_one_warning_with_line_cause_and_fix(cause, shares):
-    results, expected, (message,) = results_of(shares)[cause]
+    results, expected, (message,) = train_both_ways(cause, shares)
     source, first = inspect.getsourcelines(train_each)
     line = first + next(k for k, text in enumerate(source) if "value.backward()" in text)
     assert f"test_losses.py:{line} " in message
@@ -392,7 +392,7 @@ def composed_gradients(worker, recipes, batch, n):
     ("size", "batch", "n"),
     [
         (2, 12, 24),
-        *(pytest.param(*x, marks=pytest.mark.slow) for x in [(3, 13, 28), (2, 4, 10), (2, 7, 15), (4, 20, 49)]),
+        *(pytest.param(*x, marks=pytest.mark.extra) for x in [(3, 13, 28), (2, 4, 10), (2, 7, 15), (4, 20, 49)]),
     ],
 )
 @settings(

@@ -1,6 +1,7 @@
 """Workers whose steps are recorded and replayed learn what one plain process learns, however the loss is weighted."""
 
 import functools
+import itertools
 import sys
 from unittest import mock
 
@@ -184,15 +185,16 @@ def train_each(worker, names, cut=""):
     return results
 
 
-@functools.cache
-def results_of_workers():
-    return on_workers(train_each, dtype="float32", names=tuple(LOSSES))
+def train_both_ways(name, cut=""):
+    """Return the weights of one process, and each worker's weights, native steps and warnings."""
+    expected, _, _ = plain(train_each, "float32", names=(name,), cut=cut)[name]
+    results = on_workers(train_each, dtype="float32", names=(name,), cut=cut)
+    return expected, *zip(*(own[name] for own in results), strict=True)
 
 
 @pytest.mark.parametrize("name", LOSSES)
 def test_workers_equal_one_process(name):
-    expected, _, _ = plain(train_each, "float32", names=tuple(LOSSES))[name]
-    of_workers, native_steps, messages = zip(*(results[name] for results in results_of_workers()), strict=True)
+    expected, of_workers, native_steps, messages = train_both_ways(name)
     assert_all_equal(of_workers, expected, TOLERANCE)
     assert messages == ([], [])
     assert name in MIXED or native_steps == (STEPS, STEPS)
@@ -240,17 +242,10 @@ def test_workers_take_the_shortcuts_that_keep_hooks_and_resumes():
     assert facts == (expected, expected)
 
 
-@functools.cache
-def results_with_regions(cut):
-    return on_workers(train_each, dtype="float32", names=tuple(DIVIDED), cut=cut)
-
-
 @pytest.mark.wide
-@pytest.mark.parametrize("name", DIVIDED)
-@pytest.mark.parametrize("cut", CUTS)
+@pytest.mark.parametrize(("name", "cut"), list(zip(DIVIDED, itertools.cycle(CUTS))))
 def test_workers_with_regions_equal_one_process(cut, name):
-    expected, _, _ = plain(train_each, "float32", names=tuple(DIVIDED), cut=cut)[name]
-    of_workers, native_steps, messages = zip(*(results[name] for results in results_with_regions(cut)), strict=True)
+    expected, of_workers, native_steps, messages = train_both_ways(name, cut)
     assert_all_equal(of_workers, expected, 5 * TOLERANCE)  # nine layers instead of three
     assert messages == ([], [])
     assert name == "overwritten" or native_steps == (STEPS, STEPS)
@@ -267,7 +262,7 @@ def test_draws_after_the_last_layer_of_a_region_are_those_of_torch():
 
 
 def test_eager_engine_equals_torch_bit_for_bit():
-    expected, _, _ = plain(train_each, "float32", names=tuple(LOSSES))["mean"]
+    expected, _, _ = plain(train_each, "float32", names=("mean",))["mean"]
     (results,) = on_workers(train_each, 1, {"engine": "eager"}, dtype="float32", names=("mean",))
     assert torch.equal(results["mean"][0], expected)
 
