@@ -50,16 +50,17 @@ def pretend():
 
     def view(module):
         class View:
-            def __getattr__(self, name):
+            def __getattribute__(self, name):
                 full_name = f"{module.__name__}.{name}"
                 if any(fnmatch.fnmatchcase(full_name, pattern) for pattern in lacking):
                     raise AttributeError(f"macOS has no {full_name}")
                 return changed.get(full_name) or getattr(module, name)
 
-            def __setattr__(self, name, value):
-                setattr(module, name, value)
-
-        return View() if module.__name__ in viewed else module
+        if module.__name__ not in viewed:
+            return module
+        result = View()
+        result.__dict__ = vars(module)  # so that a patch finds and changes the real module's functions
+        return result
 
     def importing(name, globals=None, locals=None, fromlist=(), level=0):
         if not str((globals or {}).get("__name__")).startswith("manyhands"):

@@ -14,10 +14,12 @@ import pytest
 from manyhands import cli
 from manyhands.errors import BadInput
 from manyhands.scripts.dry_run import protection
+from manyhands.scripts.dry_run.job import DryRunJob
 from manyhands.scripts.dry_run.launch import ScriptDryRun, scratch_folder
 from manyhands.scripts.workspace import landlock, overlay
 from manyhands.training.machine_facts import collect_machine_environment
 from tests.scripts.sweep.levels import confine
+from tests.waiting import HANG_GUARD_S
 
 COMMANDS = ["advise", "check"]
 
@@ -127,7 +129,8 @@ def test_no_existing_file_changes(project, monkeypatch, text, has_overlay):
         dry_run = ScriptDryRun(
             ["train.py"], collect_machine_environment(), scratch=folder, folder=folder, unprotected=not has_landlock
         )
-        dry_run.run(run_script, [], options={"workers": 1}, on_report=lambda *_: False, deadline_s=50)
+        job = DryRunJob(f"{__name__}:run_script", [], options={"workers": 1})
+        assert dry_run.run(job, lambda *_: False, deadline_s=HANG_GUARD_S, has_result=lambda: False) == "complete"
     assert describe_files(project) == before
 
 
