@@ -4,7 +4,6 @@ Each test starts its ranks as plain processes that run a function of this file.
 """
 
 import gc
-import multiprocessing
 import os
 import signal
 import subprocess
@@ -21,6 +20,7 @@ from manyhands.communication.transports.gloo.communicator import GlooCommunicato
 from manyhands.communication.transports.gloo.notices import FailureNotices
 from manyhands.communication.transports.nccl.communicator import NcclCommunicator
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, Deadlock, PeerLost, Vetoed
+from manyhands.launch.groups.fork_server import ForkedProcess
 from manyhands.launch.worker_group import start_worker_group
 from tests import guards
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
@@ -32,8 +32,7 @@ def run(fn, size: int, path: Path, *, dies: int | None = None) -> None:
     """Run ``fn(path, rank, size)`` in ``size`` processes; all but rank ``dies`` must succeed silently."""
     with start_worker_group("shared", 1):
         pass  # processes are forked from a server; now it runs, and has imported torch
-    context = multiprocessing.get_context("forkserver")
-    ranks = [context.Process(target=as_rank, args=(fn, path, r, size)) for r in range(size)]
+    ranks = [ForkedProcess(target=as_rank, args=(fn, path, r, size)) for r in range(size)]
     try:
         for p in ranks:
             p.start()
@@ -134,7 +133,7 @@ def test_it_joins_torchrun(tmp_path):
     script.write_text("from tests.communication.test_gloo import join_torchrun\njoin_torchrun()\n")
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(script)]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=40, check=False)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=HANG_GUARD_S, check=False)
     assert done.returncode == 0, done.stderr
 
 

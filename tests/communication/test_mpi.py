@@ -20,7 +20,7 @@ from manyhands.communication.transports.mpi.communicator import MpiCommunicator
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, PeerLost
 from manyhands.testing import run_ranks
 from tests import guards
-from tests.waiting import UNREACHABLE_TIMEOUT_S, wait_until
+from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
 
 ROOT = Path(__file__).parent.parent.parent
 MPIEXEC = Path(sys.executable).with_name("mpiexec")
@@ -41,7 +41,7 @@ def run(fn, size: int) -> subprocess.CompletedProcess[str]:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=50,
+        timeout=HANG_GUARD_S,
         check=False,
     )
 
@@ -96,7 +96,7 @@ def check_exactness(comm: MpiCommunicator) -> None:
 @needs_mpiexec
 @pytest.mark.slow
 def test_weighted_means_are_exact_to_rounding():
-    assert_silent_success(run(check_exactness, 3))
+    run_ranks(check_exactness, 3, on="mpi")
 
 
 def kill_lock_holder(comm: MpiCommunicator) -> None:
@@ -207,12 +207,6 @@ def split_often(comm: MpiCommunicator) -> None:
     comm.barrier()
 
 
-@needs_mpiexec
-@pytest.mark.slow
-def test_closed_groups_are_freed_and_too_many_raise_our_error():
-    assert_silent_success(run(split_often, 2))
-
-
 def open_often(comm: MpiCommunicator) -> None:
     mark = comm.mark()
     kept = comm.window(8)
@@ -233,10 +227,15 @@ def open_often(comm: MpiCommunicator) -> None:
     comm.close()
 
 
+def exhaust_groups_and_windows(comm: MpiCommunicator) -> None:
+    open_often(comm)
+    split_often(comm)
+
+
 @needs_mpiexec
 @pytest.mark.slow
-def test_windows_are_freed_and_too_many_raise_our_error():
-    assert_silent_success(run(open_often, 2))
+def test_closed_groups_and_windows_are_freed_and_too_many_raise_our_error():
+    assert_silent_success(run(exhaust_groups_and_windows, 2))
 
 
 def fail_and_close(comm: MpiCommunicator) -> None:

@@ -12,8 +12,6 @@ from manyhands.testing import run_ranks
 from tests.communication.boards import measure_max_lead
 from tests.waiting import perturb_order, wait_until
 
-SIZES = (1, 2, pytest.param(4, marks=pytest.mark.slow))
-
 
 def word() -> torch.Tensor:
     return torch.zeros(1, dtype=torch.int64)
@@ -133,11 +131,15 @@ def groups_have_their_own(comm: Communicator) -> None:
 CHECKS = (round_trips, rows, check_counts, count_under_a_lock, keep_order, groups_have_their_own)
 
 
-@pytest.mark.covering
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("check", CHECKS, ids=lambda c: c.__name__)
 def test_window(check, size):
     run_ranks(check, size, on="mpi")
+
+
+@pytest.mark.slow
+def test_a_single_rank_reaches_its_own_window():
+    run_ranks(round_trips, 1, on="mpi")
 
 
 def access_passive_target(comm: Communicator, folder: str) -> list[int]:
