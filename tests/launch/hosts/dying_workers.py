@@ -1,7 +1,8 @@
 """Forks the ranks of a loop as ``--hosts`` would, and kills some in the middle of a chosen collective.
 
-``python -m tests.launch.hosts.dying_workers VARIANT FOLDER DEATHS`` runs once for each entry of the JSON list DEATHS,
-which maps ranks to the collective, counted from the third step, in which they die. Each rank records what it has seen.
+``python -m tests.launch.hosts.dying_workers FOLDER CASES`` runs once for each entry of the JSON list CASES. That is a
+variant of the loop, and a map from ranks to the collective, counted from the third step, in which they die. Each rank
+records what it has seen.
 """
 
 import gc
@@ -82,6 +83,12 @@ def die_in_collective(number):
         os.killpg(0, signal.SIGKILL)
 
 
+def apply_uses(uses, variant, worker):
+    for name, use in uses.items():
+        if variant in (name, "all uses"):
+            use(worker)
+
+
 def train(variant, death, folder, note):
     worker = mh.join(**{"shares": "equal", "timeout_s": 60, "threads": 1} | PLANS.get(variant, {}))
     model, optimizer, data = make_task(variant)
@@ -89,7 +96,7 @@ def train(variant, death, folder, note):
     model, optimizer, loader = worker.prepare(model, optimizer, list(loader) if variant == "list" else loader)
     if variant == "resumable":
         worker.load(folder / "run", missing_ok=True)
-    USES_BEFORE.get(variant, id)(worker)
+    apply_uses(USES_BEFORE, variant, worker)
     for _ in range(EPOCHS):
         for x, y, indices in loader:
             if worker.step == 2 and death is not None:
@@ -109,13 +116,15 @@ def train(variant, death, folder, note):
     with torch.no_grad():
         seen = torch.cat([indices for *_, indices in loader])
     evaluated = sorted(worker.gather(seen).tolist())
-    USES_AFTER.get(variant, id)(worker)
+    apply_uses(USES_AFTER, variant, worker)
     note(final=get_weights(model).tolist(), rank=worker.rank, size=worker.size, evaluated=evaluated)
 
 
 def run_rank(variant, rank, deaths, folder, port):
     if variant == "prefetch":  # outside the group that dies, since it removes the loader's semaphores
         resource_tracker.ensure_running()
+    if variant == "buckets":  # so that ranks die inside the backward pass, and between a table's flags and its rows
+        exchange.MIN_BUCKET_B = exchange.MIN_TABLE_B = 1
     os.setpgid(0, 0)
     notices = os.open(folder / f"notices-{rank}", os.O_WRONLY | os.O_CREAT)
     variables = {"RANK": rank, "LOCAL_RANK": rank, "WORLD_SIZE": WORKERS, "LOCAL_WORLD_SIZE": WORKERS}
@@ -134,17 +143,15 @@ def run_rank(variant, rank, deaths, folder, port):
             note(error=type(e).__name__, traceback=traceback.format_exc())
 
 
-def main(variant, top, cases):
+def main(top, cases):
     torch.set_num_threads(1)
-    make_task(variant)
-    if variant == "buckets":  # so that ranks die inside the backward pass, and between a table's flags and its rows
-        exchange.MIN_BUCKET_B = exchange.MIN_TABLE_B = 1
+    make_task("plain")
     for module in ("scripts.user_loop.join", "scripts.user_loop.worker", "engine.native"):  # not in each forked rank
         importlib.import_module(f"manyhands.{module}")
     # A fork server preloads a main script but no main module, so each epoch's loader process would import torch.
     set_forkserver_preload([__spec__.name])
     gc.freeze()
-    for number, deaths in enumerate(json.loads(cases)):
+    for number, (variant, deaths) in enumerate(json.loads(cases)):
         (folder := Path(top, str(number))).mkdir()
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]

@@ -17,19 +17,19 @@ from tests.launch.hosts.fake_ssh import CHECKOUT, FakeHosts, write_files
 pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="forks"), pytest.mark.slow, pytest.mark.timeout(400)]
 
 
-def run_cases(variant, folder, cases):
-    """Return for each case the notes of each rank."""
-    words = [sys.executable, "-m", dying_workers.__name__, variant, str(folder), json.dumps(cases)]
+def run_cases(folder, cases):
+    """Return for each pair of a variant and deaths the notes of each rank."""
+    words = [sys.executable, "-m", dying_workers.__name__, str(folder), json.dumps(cases)]
     subprocess.run(words, cwd=CHECKOUT, check=True, timeout=380)
     files = [[folder / f"{number}/notes-{rank}" for rank in range(WORKERS)] for number in range(len(cases))]
     return [[list(map(json.loads, file.read_text().splitlines())) for file in case] for case in files]
 
 
-def check_survivors(notes, deaths):
+def check_survivors(variant, notes, deaths):
     last = [own[-1] for rank, own in enumerate(notes) if rank not in deaths]
-    assert not [note["traceback"] for note in last if "error" in note], deaths
-    assert [note.pop("rank") for note in last] == list(range(len(last))), deaths
-    assert last == last[:1] * len(last), deaths
+    assert not [note["traceback"] for note in last if "error" in note], (variant, deaths)
+    assert [note.pop("rank") for note in last] == list(range(len(last))), (variant, deaths)
+    assert last == last[:1] * len(last), (variant, deaths)
     assert last[0]["size"] == len(last)
     assert last[0]["evaluated"] == list(range(SAMPLES))
 
@@ -61,61 +61,80 @@ def count_affected_steps(variant, notes, deaths):
             if variant == "buckets":  # each has the samples of the ranks that were alive when it left
                 subsets = (gone for size in range(4) for gone in itertools.combinations(deaths, size))
                 stepped = torch.stack([find_stepped(step, gone) for gone in subsets]).any(0, keepdim=True)
-            assert variant == "sum" or stepped.all(1).any(), (step, deaths)
+            assert variant == "sum" or stepped.all(1).any(), (variant, step, deaths)
     return affected
 
 
+VARIANTS = ("plain", "native", "buckets", "sum", "len", "accumulate", "prefetch", "list", "shares", "saves")
+SEVERAL_DEATHS = [{1: 2, 3: 2}, {2: 1, 1: 9}, {1: 3, 2: 8, 3: 40}]
+
+
+def list_cases(variant, moments, more=()):
+    """Return a case for each moment, in which the ranks take turns to die, and one for each of ``more``."""
+    return [(variant, deaths) for deaths in (*({1 + moment % 3: moment} for moment in moments), *more)]
+
+
+def search(variant):
+    moments = {"plain": range(24), "buckets": range(24), "saves": range(26, 60, 5)}.get(variant, (0, 3, 4))
+    return pytest.param(list_cases(variant, moments, SEVERAL_DEATHS), id=f"search-{variant}", marks=pytest.mark.extra)
+
+
+SAMPLE = [
+    *list_cases("buckets", (3, 4, 7)),
+    *list_cases("saves", (31, 36)),
+    *((variant, {1: 3}) for variant in ("native", "len", "accumulate", "list")),
+    *((variant, {2: 4}) for variant in ("sum", "prefetch", "shares")),
+]
+
+
 @pytest.mark.parametrize(
-    "variant",
+    "cases",
     [
-        pytest.param("plain", marks=pytest.mark.e2e),
-        "native",
-        "buckets",
-        "sum",
-        "len",
-        "accumulate",
-        "prefetch",
-        "list",
-        "shares",
-        "saves",
+        pytest.param(list_cases("plain", (0, 1, 2), SEVERAL_DEATHS), id="plain", marks=pytest.mark.e2e),
+        pytest.param(SAMPLE, id="variants"),
+        *map(search, VARIANTS),
     ],
 )
-def test_a_death_in_any_collective_affects_at_most_one_step(tmp_path, variant):
-    moments = {"plain": range(24), "buckets": range(24), "saves": range(26, 60, 5)}.get(variant, (0, 3, 4))
-    cases = [{1 + moment % 3: moment} for moment in moments] + [{1: 2, 3: 2}, {2: 1, 1: 9}, {1: 3, 2: 8, 3: 40}]
-    for deaths, notes in zip(cases, run_cases(variant, tmp_path, cases), strict=True):
-        check_survivors(notes, deaths)
-        assert count_affected_steps(variant, notes, deaths) <= len(deaths), deaths
+def test_a_death_in_any_collective_affects_at_most_one_step(tmp_path, cases):
+    for (variant, deaths), notes in zip(cases, run_cases(tmp_path, cases), strict=True):
+        check_survivors(variant, notes, deaths)
+        assert count_affected_steps(variant, notes, deaths) <= len(deaths), (variant, deaths)
 
 
-@pytest.mark.parametrize("variant", ["compressed", "local", "diloco"])
-def test_strategies_for_slow_links_go_on_too(tmp_path, variant):
-    cases = [{}, *({1 + moment % 3: moment} for moment in (0, 1, 3, 4, 9, 24)), {1: 3, 2: 8, 3: 30}]
-    runs = run_cases(variant, tmp_path, cases)
-    first, undisturbed = torch.tensor(runs[0][0][0]["weights"]), torch.tensor(runs[0][0][-1]["final"])
-    for deaths, notes in zip(cases, runs, strict=True):
-        check_survivors(notes, deaths)
+@pytest.mark.parametrize(
+    "moments",
+    [pytest.param((), id="sample"), pytest.param((0, 1, 3, 4, 9, 24), id="search", marks=pytest.mark.extra)],
+)
+def test_strategies_for_slow_links_go_on_too(tmp_path, moments):
+    variants = "compressed", "local", "diloco"
+    cases = [case for variant in variants for case in list_cases(variant, moments, [{}, {1: 3, 2: 8, 3: 30}])]
+    runs = run_cases(tmp_path, cases)
+    for (variant, deaths), notes in zip(cases, runs, strict=True):
+        check_survivors(variant, notes, deaths)
+        own = runs[cases.index((variant, {}))][0]
+        first, undisturbed = torch.tensor(own[0]["weights"]), torch.tensor(own[-1]["final"])
+        distance = (torch.tensor(notes[0][-1]["final"]) - undisturbed).norm()
         # Up to 6 of 16 steps lack some samples, and residuals are dropped.
-        assert (torch.tensor(notes[0][-1]["final"]) - undisturbed).norm() < 0.25 * (first - undisturbed).norm(), deaths
+        assert distance < 0.25 * (first - undisturbed).norm(), (variant, deaths)
 
 
-@pytest.mark.parametrize(("variant", "rank"), [("resumable", 2), ("sharded", 2), ("error", 2), ("plain", 0)])
-def test_all_end_where_going_on_would_be_wrong_or_a_restart_is_exact(tmp_path, variant, rank):
-    [notes] = run_cases(variant, tmp_path, [{rank: 0}])
-    assert [own[-1].get("error") for own in notes if own is not notes[rank]] == ["PeerLost"] * (WORKERS - 1)
+def test_all_end_where_going_on_would_be_wrong_or_a_restart_is_exact(tmp_path):
+    cases = [("resumable", {2: 0}), ("sharded", {2: 0}), ("error", {2: 0}), ("plain", {0: 0})]
+    for (variant, deaths), notes in zip(cases, run_cases(tmp_path, cases), strict=True):
+        errors = [own[-1].get("error") for rank, own in enumerate(notes) if rank not in deaths]
+        assert errors == ["PeerLost"] * (WORKERS - 1), variant
 
 
-@pytest.mark.parametrize("variant", [*dying_workers.USES_BEFORE, *dying_workers.USES_AFTER])
-def test_no_script_goes_on_with_a_partial_result_or_a_stale_rank_or_size(tmp_path, variant):
-    undisturbed, disturbed = run_cases(variant, tmp_path, [{}, {1: 0}])
-    check_survivors(undisturbed, {})
-    assert not [own for own in disturbed if "final" in own[-1]]
-    assert all("error" in own[-1] for own in disturbed[2:])
-
-
-def test_the_loss_of_the_last_worker_leaves_the_ranks_that_were_read_right(tmp_path):
-    [notes] = run_cases("rank", tmp_path, [{3: 0}])
-    check_survivors(notes, {3: 0})
+def test_no_script_goes_on_with_a_partial_result_or_a_stale_rank_or_size(tmp_path):
+    """The loss of the last worker leaves the ranks that were read right."""
+    variants = [*dying_workers.USES_BEFORE, *dying_workers.USES_AFTER]
+    cases = [("all uses", {}), ("rank", {3: 0}), *((variant, {1: 0}) for variant in variants)]
+    undisturbed, without_last, *disturbed = run_cases(tmp_path, cases)
+    check_survivors("all uses", undisturbed, {})
+    check_survivors("rank", without_last, {3: 0})
+    for variant, notes in zip(variants, disturbed, strict=True):
+        assert not [own for own in notes if "final" in own[-1]], variant
+        assert all("error" in own[-1] for own in notes[2:]), variant
 
 
 SCRIPT = """
