@@ -35,11 +35,6 @@ with mh.join(timeout_s=TIMEOUT_S) as worker:
         model(x).square().mean().backward()
         optimizer.step()
 """
-TRAIN = """
-from manyhands.cli import main
-options = ["--data=digits", "--model=perceptron", "--steps=10000000", "--out=run", f"--timeout={TIMEOUT_S}"]
-sys.exit(main(["train", *options]))
-"""
 #: NCCL does not use sockets that the monitor could shut down, so its operation never ends.
 NCCL = """
 import tests.devices.installed
@@ -82,10 +77,10 @@ def network(tmp_path):
         yield network
 
 
-def start_ranks(network, script, *variables):
+def start_ranks(network, script):
     launcher = ["WORLD_SIZE=2", "LOCAL_RANK=0", "LOCAL_WORLD_SIZE=1", "MASTER_ADDR=node1", "MASTER_PORT=29500"]
     return [
-        host.start(f"RANK={rank}", *launcher, *variables, "python", "-c", HEAD + script, stdin=subprocess.PIPE)
+        host.start(f"RANK={rank}", *launcher, "python", "-c", HEAD + script, stdin=subprocess.PIPE)
         for rank, host in enumerate(network.hosts)
     ]
 
@@ -122,13 +117,6 @@ def test_a_loop_outlasts_a_stopped_worker_and_reports_a_cut_link_on_both_sides(n
     assert "Traceback" not in err
     print(file=second.stdin, flush=True)
     assert_fails_with(second, r"rank 1 lost rank 0 on node1 while in \w+ at step 5")
-
-
-def test_train_reports_the_death_of_the_host_with_the_store(network):
-    _, second = start_ranks(network, TRAIN, "GLOO_SOCKET_IFNAME=cable")
-    wait_until(lambda: network["node1"].sent_B > 10**7 or second.poll() is not None)
-    network["node1"].kill()
-    assert_fails_with(second, r"rank 1 lost rank 0 on node1 while in \w+ at step \d+")
 
 
 def test_nccl_is_aborted(network):

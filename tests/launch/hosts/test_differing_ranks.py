@@ -230,7 +230,6 @@ def test_the_comparison_does_not_change_what_is_learned():
 SCRIPTS = {
     "reduction: mean on rank 0, sum": "mh.join(reduction=['mean', 'sum'][int(os.environ['SLURM_PROCID'])])",
     "strategy: local(every=1": "mh.join(f'local(every={int(os.environ[\"SLURM_PROCID\"]) + 1})')",
-    "drop_last: False on rank 0, True": "worker = mh.join(); worker.prepare(*parts(drop_last=bool(worker.rank)))",
 }
 
 
@@ -249,6 +248,7 @@ def test_every_launched_script_exits_with_2(tmp_path, monkeypatch, expected):
 def test_manyhands_run_exits_with_2(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     expected = "drop_last: False on rank 0, True"
-    status, _, errors = command(*RUN, "--workers", "2", write(SCRIPTS[expected]))
+    script = write("worker = mh.join(); worker.prepare(*parts(drop_last=bool(worker.rank)))")
+    status, _, errors = command(*RUN, "--workers", "2", script)
     assert status == 2
     assert errors.count(expected) == 1

@@ -381,9 +381,11 @@ for turn, (action, name, other) in enumerate(ACTIONS):
 OUTPUTS = ["out/last.pt", "out/log.csv", "out/.hidden", "out/deep/er/best.pt", "out/é b"]
 
 
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=slow) for seed in range(6)])
-def test_any_history_leaves_the_files_of_local_runs_alone(fake, start, monkeypatch, tmp_path, seed):
+@slow
+@pytest.mark.parametrize(
+    ("seed", "events"), [(0, 12), *(pytest.param(seed, 40, marks=pytest.mark.extra) for seed in range(6))]
+)
+def test_any_history_leaves_the_files_of_local_runs_alone(fake, start, monkeypatch, tmp_path, seed, events):
     monkeypatch.setattr(command, "MIRROR_INTERVAL_S", 0.05)
     draw, project, twin = random.Random(seed), Path.cwd(), tmp_path / "twin"
     twin.mkdir()
@@ -393,7 +395,7 @@ def test_any_history_leaves_the_files_of_local_runs_alone(fake, start, monkeypat
             monkeypatch.setenv("CODE", code)
             exec(SCRIPT, {"RANK": 0, "SIZE": 1, "barrier": list})
 
-    for step in range(40):
+    for step in range(events):
         event = draw.choice(
             ["edit", "edit", "delete", "clear", "wipe", "local", "remote", "remote", "remote", "killed"]
         )

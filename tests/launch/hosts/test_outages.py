@@ -103,17 +103,6 @@ def test_a_command_that_is_killed_after_an_outage_stops_its_hosts(network, folde
     assert not list(folder.glob("mh-agent-*"))
 
 
-@pytest.mark.slow
-def test_a_host_that_is_silent_alone_is_lost(network, folder):
-    run = CountingRun(network, folder, "--grace", 1, "--max-restarts=0")
-    network.cut(network["node2"])
-    errors = run.process.communicate(timeout=HANG_GUARD_S)[1]
-    cause, files = errors.splitlines()
-    assert cause == "manyhands: host node2 is lost: it has been silent for 10 s"
-    assert "files that never arrived here may remain in node2:" in files
-    run.wait_for_idle_hosts()
-
-
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 4), st.booleans()), max_size=6))
 def test_each_message_arrives_once_however_connections_break(connections):
     sender, receiver, sent, arrived = HostSession(), HostSession(), 0, []

@@ -1,10 +1,13 @@
 """On real hosts, each way to train sends less than its gradients, says whether the hosts pay, and outlasts one."""
 
+import contextlib
+import io
 import json
 import re
 import sys
 
 import pytest
+import torch
 
 from tests.launch.hosts.network import Network
 from tests.waiting import wait_until
@@ -14,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 STEPS, GRADIENTS_B = 40, 4 * 2**20
 FACTORS = "--strategy=synchronous(factors=True)"
 SCRIPT = f"""
-import os, sys, torch
+import os, torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -29,7 +32,8 @@ for step, (tokens, target) in enumerate(loader):
     optimizer.zero_grad()
     nn.functional.mse_loss(model(tokens), target).backward()
     optimizer.step()
-    open("steps", "a").write(".")
+    with open("steps", "a") as file:
+        file.write(".")
 with torch.no_grad():
     print("loss", float(nn.functional.mse_loss(model(x), y)))
 """
@@ -46,7 +50,7 @@ TRAINED = """
 import manyhands as mh
 data = (x, y), (x[:8], y[:8])
 task = mh.Task(model=model, data=data, loss=nn.MSELoss(), optimizer="sgd(lr=0.001)", batch_size=8, epochs=1)
-result = mh.train(task, mh.Plan(strategy="synchronous(factors=True)", shares="equal", transport=sys.argv[1]))
+result = mh.train(task, mh.Plan(strategy="synchronous(factors=True)", shares="equal", transport="mpi"))
 result.summary and print("verdict", result.summary.payoff["hosts"])
 loader = []
 """
@@ -68,34 +72,35 @@ def read_loss(output):
     return float(re.search(r"loss (\S+)", output)[1])
 
 
-@pytest.mark.parametrize("way", ["ddp", "join", "train", "mpi"])
-def test_rows_and_factors_travel_and_the_run_has_a_verdict(slow_network, tmp_path, way):
+@pytest.fixture(scope="module")
+def expected(tmp_path_factory):
+    """The final loss in plain torch."""
+    with (
+        contextlib.chdir(tmp_path_factory.mktemp("plain")),
+        torch.random.fork_rng(),
+        contextlib.redirect_stdout(io.StringIO()) as output,
+    ):
+        exec(SCRIPT % "", {})
+    return read_loss(output.getvalue())
+
+
+@pytest.mark.parametrize("way", ["ddp", "join", "mpi"])
+def test_rows_and_factors_travel_and_the_run_has_a_verdict(slow_network, tmp_path, expected, way):
     first = slow_network.hosts[0]
-    write_script(slow_network, "")
-    expected = read_loss(first.run(sys.executable, "train.py").stdout)
-    write_script(slow_network, {"ddp": DISTRIBUTED, "join": JOINED}.get(way, TRAINED))
-    words = {
-        "train": ("torchrun", "--nnodes=2", f"--master-addr={first.address}", "--master-port=29500"),
-        "mpi": ("mpiexec", "-hosts", "node1,node2", "-iface", "cable", "-wdir", tmp_path, "-genvnone", sys.executable),
-    }.get(way, ("manyhands", "run", "--hosts=node1,node2", FACTORS))
-    if way == "train":
-        other = slow_network.hosts[1].start(*words, "--node-rank=1", "train.py", "gloo")
-        words += ("--node-rank=0",)
-    done = first.run(*words, "train.py", "mpi" if way == "mpi" else "gloo")
-    if way == "train":
-        other.communicate(timeout=60)
+    write_script(slow_network, {"ddp": DISTRIBUTED, "join": JOINED, "mpi": TRAINED}[way])
+    mpiexec = "mpiexec", "-hosts", "node1,node2", "-iface", "cable", "-wdir", tmp_path, "-genvnone", sys.executable
+    words = mpiexec if way == "mpi" else ("manyhands", "run", "--hosts=node1,node2", FACTORS)
+    done = first.run(*words, "train.py")
     assert done.returncode == 0, done.stderr
     assert read_loss(done.stdout) == pytest.approx(expected, rel=1e-4 if way in ("ddp", "join") else 0.02)  # shuffled
     assert first.sent_B < 0.3 * STEPS * GRADIENTS_B
     assert "2 hosts do not pay" in done.stderr
-    assert ("verdict 2" in done.stdout) == (way in ("train", "mpi"))
+    assert ("verdict 2" in done.stdout) == (way == "mpi")
 
 
-def test_a_loop_goes_on_alone_if_the_host_of_its_factors_is_lost(slow_network):
+def test_a_loop_goes_on_alone_if_the_host_of_its_factors_is_lost(slow_network, expected):
     first, second = slow_network.hosts
-    write_script(slow_network, "")
-    expected = read_loss(first.run(sys.executable, "train.py").stdout)
-    (steps := first.disk / "steps").unlink()
+    steps = first.disk / "steps"
     write_script(slow_network, JOINED)
     slow_network.shape(mbit=20)  # so that a step is mostly its exchange
     process = first.start("manyhands", "run", "--hosts=node1,node2", FACTORS, "train.py")

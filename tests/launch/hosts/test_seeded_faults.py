@@ -1,6 +1,7 @@
 """Runs on hosts with an sshd each end as if nothing had happened, under faults that a seed chooses.
 
 A seed fixes the faults but not their exact moments. ``MANYHANDS_TEST_SEEDS=20`` tries so many for each test.
+`test_host_faults` and `test_validation` are a fixed sample of these histories.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from tests.launch.hosts.validating_task import BATCHES
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.extra,
     pytest.mark.timeout(900),
     pytest.mark.parametrize("seed", range(int(os.environ.get("MANYHANDS_TEST_SEEDS", 2)))),
 ]

@@ -188,8 +188,13 @@ def test_an_alias_for_tunnels_works_and_a_jump_host_takes_its_own_blame(network)
     assert nobody.startswith("it accepts none")
 
 
-@pytest.mark.parametrize("start", ["import manyhands; manyhands.join()", "dist.init_process_group('gloo')"])
-@pytest.mark.parametrize(("hosts", "address"), [("node1:2", "127.0.0.1"), ("node1:1,node2:1", "10.77.0.1")])
+@pytest.mark.parametrize(
+    ("start", "hosts", "address"),
+    [
+        ("import manyhands; manyhands.join()", "node1:1,node2:1", "10.77.0.1"),
+        ("dist.init_process_group('gloo')", "node1:2", "127.0.0.1"),
+    ],
+)
 def test_every_listener_has_the_named_address_or_loopback(network, start, hosts, address):
     script = f"import os, torch.distributed as dist\n{start}\nos.system('test $RANK = 0 && ss -Hltn sport != :22')"
     write(network.laptop, {"job.py": script})

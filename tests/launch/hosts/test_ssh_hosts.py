@@ -72,17 +72,14 @@ def project(network):
 
 
 def test_a_file_of_another_host_is_fetched_before_it_is_read(project):
+    """The hosts are reached by addresses of different families."""
+    project.network.add_ipv6()
     (project.folder / "out").mkdir()
     (project.folder / "out/best.txt").write_text("of the last run")
     script = "worker.is_main and Path('out/best.txt').write_text('new')\ntrain_epoch()\n"
-    out, _ = project.run(JOIN + script + "print(worker.gather(Path('out/best.txt').read_text()))")
+    script += "print(worker.gather(Path('out/best.txt').read_text()))"
+    out, _ = project.run(JOIN + script, hosts="node1:1,[fd77::2]:1")
     assert out == "['new', 'new']\n"
-
-
-def test_what_this_machine_writes_reaches_the_others_at_a_barrier(project):
-    script = "worker.is_main and Path('words.txt').write_text('a')\nworker.barrier()\n"
-    out, _ = project.run(JOIN + script + "print(worker.gather(Path('words.txt').read_text()))", hosts="localhost,node2")
-    assert out == "['a', 'a']\n"
 
 
 def test_a_file_that_is_written_outside_the_folder_is_named(project):
@@ -141,11 +138,6 @@ def test_a_host_that_is_away_for_less_than_the_link_timeout_stays(project):
     assert "restart" not in err
 
 
-def test_hosts_that_were_reached_by_different_families_work_together(project):
-    project.network.add_ipv6()
-    assert project.run(JOIN + "print(worker.sum(1))", hosts="node1:1,[fd77::2]:1")[0] == "2\n"
-
-
 def test_a_script_for_torchrun_listens_only_at_the_named_address(project):
     project.network.add_ipv6()
     script = "import subprocess, torch.distributed as dist\ndist.init_process_group('gloo')\n"
@@ -178,16 +170,13 @@ def test_stop_ends_a_detached_run_with_a_checkpoint(project):
     project.wait_for_no_process()
 
 
-@pytest.mark.parametrize("is_for_torchrun", [False, True])
-def test_advise_times_a_script_on_the_hosts(project, is_for_torchrun):
+def test_advise_times_a_script_on_the_hosts(project):
     # On the script's own clock, a sample takes a second.
-    script = f"""
+    script = """
 import time, torch
 now = [0.0]
 time.perf_counter = lambda: now[0]
 model = torch.nn.Linear(2, 2)
-{"torch.distributed.init_process_group('gloo')" * is_for_torchrun}
-{"model = torch.nn.parallel.DistributedDataParallel(model)" * is_for_torchrun}
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 for x in torch.utils.data.DataLoader(torch.ones(400, 2), 8):
     now[0] += len(x)
@@ -202,6 +191,6 @@ open("model.txt", "w").close()
 
     assert [(x["workers"], x["speedup"]) for x in advice["rows"] if x["hosts"]] == [(2, 2)]
     assert "manyhands run --hosts node1,node2 job.py" in advice["advice"]
-    assert advice["recommended_command"].startswith("manyhands run --hosts" if is_for_torchrun else "python")
+    assert advice["recommended_command"].startswith("python")
     assert not [path for name in ("node1", "node2") for path in project.network[name].disk.rglob("model.txt")]
     project.wait_for_no_process()

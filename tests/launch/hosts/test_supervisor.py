@@ -71,6 +71,7 @@ def test_ranks_get_torchruns_variables_and_the_users_text(fake, run):
     assert "knownhosts" not in called.lower()
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(("options", "seed"), [((), "0"), (("--env=PYTHONHASHSEED=5",), "5")])
 def test_all_hosts_have_one_hash_seed(fake, run, monkeypatch, options, seed):
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
@@ -79,6 +80,7 @@ def test_all_hosts_have_one_hash_seed(fake, run, monkeypatch, options, seed):
     assert out.split() == [str(compute_hash(seed))] * 2
 
 
+@pytest.mark.wide
 def test_a_variable_that_the_script_reads_and_a_host_does_not_get_is_named(run, monkeypatch):
     for name in ("RATE", "DEBUG", "SENT", "ASSIGNED"):
         monkeypatch.setenv(name, "secret")
@@ -106,6 +108,7 @@ def test_the_problems_of_all_hosts_are_reported_together(fake, run):
     assert f"tried: {fake.homes}/b/no such/python" in second
 
 
+@pytest.mark.wide
 def test_login_that_a_busy_sshd_drops_is_repeated(fake, run, monkeypatch):
     monkeypatch.setattr("manyhands.launch.hosts.connection.RETRY_INTERVAL_S", 0.0)
     dropped = "kex_exchange_identification: read: Connection reset by peer"
@@ -115,6 +118,7 @@ def test_login_that_a_busy_sshd_drops_is_repeated(fake, run, monkeypatch):
     assert run("")[0] == 2
 
 
+@pytest.mark.wide
 def test_doctor_shows_hosts_links_and_fixes(fake, capfd):
     fake.set_profile("c", "echo 'c: Permission denied (publickey).' >&2; exit 255")
     assert cli.main(["doctor", "--hosts", "a,b,c", "--json"]) == 1

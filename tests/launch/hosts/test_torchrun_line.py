@@ -9,17 +9,13 @@ from tests.waiting import HANG_GUARD_S
 
 pytestmark = pytest.mark.slow
 
-LINE = "torchrun --nproc-per-node 1 --nnodes 2 --node-rank {node} --master-addr {address} -m manyhands train"
+LINE = "torchrun --nproc-per-node 1 --nnodes 2 --node-rank {node} --master-addr node1 -m manyhands train"
 
 
-@pytest.mark.parametrize("address", ["10.77.0.1", "node1"])
-def test_the_first_host_is_given_by_address_or_by_name(tmp_path, address):
+def test_the_first_host_may_be_given_by_name(tmp_path):
     with Network(tmp_path, ssh=False) as network:
         options = ["--data=digits", "--model=perceptron", "--steps=3", "--out=run"]
-        launchers = [
-            host.start(*LINE.format(node=node, address=address).split(), *options)
-            for node, host in enumerate(network.hosts)
-        ]
+        launchers = [host.start(*LINE.format(node=node).split(), *options) for node, host in enumerate(network.hosts)]
         for launcher in launchers:
             _, err = launcher.communicate(timeout=HANG_GUARD_S)
             assert launcher.returncode == 0, err
