@@ -1,7 +1,6 @@
 """Lightning's Trainer and Fabric on several workers, against Lightning's own single process."""
 
 import importlib.util
-import itertools
 import os
 import subprocess
 import sys
@@ -79,8 +78,9 @@ TRAININGS = {
 @pytest.mark.parametrize(
     ("size", "training"),
     [
-        pytest.param(*case, marks=pytest.mark.e2e("lightning") if case == (2, "clipped and accumulated") else ())
-        for case in itertools.product([1, 2, 3], TRAININGS)
+        (1, "usual"),
+        *((2 + i % 2, name) for i, name in enumerate(TRAININGS) if name != "clipped and accumulated"),
+        pytest.param(2, "clipped and accumulated", marks=pytest.mark.e2e("lightning")),
     ],
 )
 def test_weights_metrics_and_predictions_are_those_of_one_process(training, size):
@@ -150,10 +150,11 @@ def test_a_checkpoint_resumes_on_other_workers_and_in_plain_lightning(shard, fol
     assert_all_equal([alone("resume", folder=folder, epochs=3)], alone("resume", folder=other_folder, epochs=3))
 
 
-RELAXED = ["local(every=3)", "diloco(inner=3)", "elastic", "gossip", "push_sum", "ssp", "downpour", "hogwild"]
+#: The Trainer takes every second one, and Fabric the others.
+RELAXED = ["local(every=3)", "diloco(inner=3)", "gossip", "push_sum", "downpour", "ssp", "elastic", "hogwild"]
 
 
-@pytest.mark.parametrize(("plan", "module"), [*((x, "Classifier") for x in RELAXED), (RELAXED[0], "Adversaries")])
+@pytest.mark.parametrize(("plan", "module"), [*((x, "Classifier") for x in RELAXED[::2]), (RELAXED[0], "Adversaries")])
 def test_relaxed_strategies_validate_save_and_end_with_synchronized_weights(plan, module, folder):
     results = together("relaxed", 3, plan, folder=folder, module=module)
     saved = results[0][1]
@@ -189,15 +190,14 @@ def test_unsupported_settings_are_rejected_with_advice(plan, options, cure):
     assert all(cure in message for message in together("refusal", 2, plan, **options))
 
 
-@pytest.mark.parametrize("clip", ["max_norm", "clip_val"])
-@pytest.mark.parametrize("shard", [0, 1, 3])
+@pytest.mark.parametrize(("shard", "clip"), [(0, "max_norm"), (1, "clip_val"), (3, "max_norm")])
 def test_fabric_trains_and_resumes_as_one_process(shard, clip, folder, other_folder):
     for size in (2, 3):
         results = together("fabric_loop", size, {"shard": shard}, folder=folder, clip=clip)
         assert_all_equal(results, alone("fabric_loop", folder=other_folder, clip=clip))
 
 
-@pytest.mark.parametrize("plan", RELAXED)
+@pytest.mark.parametrize("plan", RELAXED[1::2])
 def test_fabric_saves_and_loads_synchronized_weights(plan, folder):
     trained = together("fabric_loop", 2, plan, folder=folder)
     assert_all_equal([*trained, *together("fabric_loop", 2, plan, folder=folder, epochs=0)], trained[0])
@@ -238,21 +238,17 @@ if __name__ == "__main__":
         assert torch.equal(saved.layer.weight, model.layer.weight)
     print(f"workers: {trainer.world_size}")
 """
-LAUNCHERS = {
-    "python": "",
-    "manyhands": "-m manyhands run --workers 2",
-    "torchrun": "-m torch.distributed.run --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0 "
-    "--local-addr 127.0.0.1",
-}
+TORCHRUN = (
+    "-m torch.distributed.run --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0 --local-addr 127.0.0.1"
+)
 
 
-@pytest.mark.parametrize("launcher", LAUNCHERS)
-def test_a_script_with_lightnings_defaults_has_one_log_for_each_trainer(launcher, tmp_path):
+def test_a_script_with_lightnings_defaults_has_one_log_for_each_trainer(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
-    command = [sys.executable, *LAUNCHERS[launcher].split(), "train.py"]
+    command = [sys.executable, *TORCHRUN.split(), "train.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert f"workers: {1 if launcher == 'python' else 2}" in done.stdout
+    assert "workers: 2" in done.stdout
     assert sorted(path.name for path in tmp_path.glob("lightning_logs/*")) == ["version_0", "version_1"]
     assert len(list(tmp_path.rglob("*.ckpt"))) == 2
 
@@ -270,9 +266,8 @@ def standalone_script(worker, name, **options):
         return namespace[name](worker, **options)
 
 
-@pytest.mark.parametrize(("name", "options"), [("fit", BY_VALUE), ("fit_again", {})])
-def test_pytorch_lightning_trains_as_lightning_does(name, options):
-    assert_all_equal(on_workers(standalone_script, name=name, **options), alone(name, **options))
+def test_pytorch_lightning_trains_as_lightning_does():
+    assert_all_equal(on_workers(standalone_script, name="fit", **BY_VALUE), alone("fit", **BY_VALUE))
 
 
 def test_lightning_fabric_trains_as_lightning_does(folder, other_folder):

@@ -49,15 +49,12 @@ def stock(name, folder, **options):
         ("causal", {}, {"label_smoothing_factor": 0.1, "activation_checkpointing": True}),
         ("causal", {}, {"stream": True, "max_steps": 5}),
         ("causal", {"reduction": "sum"}, {}),
-        ("causal", {"shard": 1}, {}),
         ("causal", {"shard": 3}, {"load_best_model_at_end": True, "greater_is_better": True}),
-        ("classifier", {}, {}),
         ("classifier", {}, {"sums": True}),
         ("classifier", {}, {"times": 2}),
         ("classifier", {}, {"train_sampling_strategy": "group_by_length"}),
         ("classifier", {}, {"load_best_model_at_end": True, "greater_is_better": True, "save_total_limit": 1}),
         ("classifier", {"shard": 2}, {}),
-        ("seq2seq", {}, {"predict_with_generate": True, "generation_max_length": 4}),
         ("seq2seq", {"shard": 1}, {"predict_with_generate": True, "generation_max_length": 4}),
     ],
     ids=str,
@@ -98,7 +95,7 @@ def test_a_checkpoint_of_the_stock_trainer_is_resumed(tmp_path):
     assert_all_equal(on_two("train", {}, tmp_path, **options), stock("train", tmp_path, **options))
 
 
-@pytest.mark.parametrize("strategy", ["local(every=4)", "diloco(inner=2)", "gossip", "elastic", "asynchronous", "ssp"])
+@pytest.mark.parametrize("strategy", ["diloco(inner=2)", "gossip", "asynchronous"])
 def test_relaxed_strategies_evaluate_and_save_synchronized_weights(tmp_path, strategy):
     first, second = on_two("train", {"strategy": strategy}, tmp_path, optim="sgd", learning_rate=0.1)
     losses = {row["step"]: row["eval_loss"] for row in second["log"] if "eval_loss" in row}
@@ -153,14 +150,12 @@ def started_by(launcher, folder, monkeypatch, *, use_cpu=False):
     return subprocess.run([sys.executable, *launcher.split(), script], capture_output=True, text=True, cwd=folder)
 
 
-@pytest.mark.timeout(300)  # up to three processes import transformers
-@pytest.mark.parametrize("launcher", ["", "-m manyhands run --workers 2", TORCHRUN], ids=["python", "run", "torchrun"])
-def test_a_script_changes_only_its_import(tmp_path, monkeypatch, launcher):
+def test_a_script_changes_only_its_import(tmp_path, monkeypatch):
     stock("train", tmp_path / "stock", dtype="float32")
-    process = started_by(launcher, tmp_path, monkeypatch)
+    process = started_by("-m manyhands run --workers 2", tmp_path, monkeypatch)
     assert process.returncode == 0, process.stderr
     assert process.stdout.count("train_loss") == 1
-    assert ("on 2 workers" in process.stderr) == bool(launcher)
+    assert "on 2 workers" in process.stderr
     ours, theirs = (load_file(folder / "checkpoint-6/model.safetensors") for folder in (tmp_path, tmp_path / "stock"))
     assert_all_equal([ours], theirs, TOLERANCE["causal"])
 

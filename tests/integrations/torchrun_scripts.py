@@ -34,7 +34,10 @@ def with_accelerate(model, optimizer, data):
 def with_trainer(model, optimizer, data):
     from transformers import Trainer, TrainingArguments
 
-    arguments = TrainingArguments(sys.argv[2], num_train_epochs=1, save_strategy="no", dataloader_pin_memory=False)
+    plain = {"train_sampling_strategy": "sequential", "lr_scheduler_type": "constant", "max_grad_norm": 0.0}
+    arguments = TrainingArguments(
+        sys.argv[2], num_train_epochs=1, save_strategy="no", dataloader_pin_memory=False, **plain
+    )
     Trainer(model, arguments, train_dataset=data, optimizers=(optimizer, None)).train()
 
 
@@ -55,11 +58,15 @@ def with_lightning(model, optimizer, data):
     )
 
 
-def main():
+def make_task():
     torch.manual_seed(0)
     model, x = Classifier(), torch.randn(640, 8)
-    data = StackDataset(x=x, labels=x[:, :3].argmax(1))
-    globals()[f"with_{sys.argv[1]}"](model, torch.optim.SGD(model.parameters(), lr=0.1), data)
+    return model, torch.optim.SGD(model.parameters(), lr=0.1), StackDataset(x=x, labels=x[:, :3].argmax(1))
+
+
+def main():
+    model, optimizer, data = make_task()
+    globals()[f"with_{sys.argv[1]}"](model, optimizer, data)
     save_model(model, f"{sys.argv[2]}/weights-{os.environ['RANK']}")
 
 
