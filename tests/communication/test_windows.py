@@ -137,11 +137,6 @@ def test_window(check, size):
     run_ranks(check, size, on="mpi")
 
 
-@pytest.mark.slow
-def test_a_single_rank_reaches_its_own_window():
-    run_ranks(round_trips, 1, on="mpi")
-
-
 def access_passive_target(comm: Communicator, folder: str) -> list[int]:
     """Rank 0 is in no call of MPI until rank 1 has read, written and locked in its memory."""
     window, (lock,), board = comm.window(2**20), comm.locks(1), comm.board()

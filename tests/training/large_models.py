@@ -101,8 +101,6 @@ def main(folder, plan, model, limit_B, transport="gloo"):
     for steps in (1, 2):
         task = mh.Task(model=model, data=f"{__spec__.name}:data", optimizer=OPTIMIZER, steps=steps, batch_size=16)
         summary = mh.train(task, mh.Plan(**layout, threads=1), resume=steps > 1, **options).summary
-        if summary is None:  # under a launcher, on a rank other than 0
-            continue
         peaks = {"worker_B": summary.peak_memory_B, "launcher_B": read_status_B("VmHWM")}
         sys.stdout.write(json.dumps(peaks | {"data_B": int(Path(folder, "data_B").read_text())}) + "\n")
 

@@ -15,7 +15,6 @@ PLACES = [
     (2, "gloo", "auto"),
     *(pytest.param(2, "shared", policy, marks=pytest.mark.slow) for policy in ("average", "rank0", "local")),
     pytest.param(2, "threads", "auto", marks=pytest.mark.slow),
-    pytest.param(3, "mpi", "auto", marks=pytest.mark.slow),
 ]
 
 

@@ -19,7 +19,6 @@ from manyhands.errors import DeadlineExceeded, FactoryFailed, NonFiniteLoss, Wor
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.sampling.sampler import make_permutation
 from tests import guards
-from tests.matrices import halved
 from tests.training.factories import HERE, rank
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
 
@@ -57,11 +56,9 @@ PHASES = {
 
 
 def phases():
-    """Every phase on one of the workers, and the most common on both; the others are slow."""
+    """The workers take turns among the phases."""
     for number, (name, (where, step)) in enumerate(PHASES.items()):
-        for worker in (0, 1):
-            slow = worker != number % 2 and name != "in a later step"
-            yield pytest.param(where, step, worker, id=f"{name}-{worker}", marks=[pytest.mark.slow] if slow else [])
+        yield pytest.param(where, step, number % 2, id=name)
 
 
 @pytest.mark.covering(at_most=3)
@@ -147,7 +144,7 @@ def test_a_factory_that_raises_is_named_with_its_own_traceback(workers):
 
 @pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize(
-    ("transport", "where"), halved(["shared", "gloo"], ["start", "forward", "backward", "evaluation"])
+    ("transport", "where"), [("shared", "start"), ("gloo", "forward"), ("shared", "backward"), ("gloo", "evaluation")]
 )
 def test_a_worker_that_raises_shows_its_own_traceback_once(tmp_path, where, transport):
     with pytest.raises(WorkerFailed) as e:
@@ -278,10 +275,9 @@ def is_running(pid: int) -> bool:
     ("transport", "number", "status"),
     [
         ("shared", signal.SIGKILL, (-9,)),
-        pytest.param("gloo", signal.SIGKILL, (-9,), marks=pytest.mark.slow),
-        pytest.param("mpi", signal.SIGKILL, (-9,), marks=pytest.mark.slow),
-        pytest.param("shared", signal.SIGTERM, (130, 143, -15), marks=pytest.mark.slow),
-        pytest.param("shared", signal.SIGINT, (130, -2), marks=pytest.mark.slow),
+        ("mpi", signal.SIGKILL, (-9,)),
+        ("shared", signal.SIGTERM, (130, 143, -15)),
+        ("shared", signal.SIGINT, (130, -2)),
     ],
 )
 def test_when_the_launcher_ends_so_do_its_workers(tmp_path, number, status, transport):

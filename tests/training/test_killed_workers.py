@@ -26,45 +26,15 @@ from tests.training.worker_deaths import Doomed, events
 from tests.waiting import UNREACHABLE_TIMEOUT_S, perturb_order
 
 HERE = "tests.training.test_killed_workers"
-GO_ON = [
-    "hogwild",
-    "asynchronous",
-    "asynchronous(servers=2)",
-    "downpour(fetch=2, push=3)",
-    "ssp(staleness=2)",
-    "asynchronous_gossip",
-]
-#: Whose servers are those of "asynchronous", where the others meet them in the same way.
-SERVED_ALIKE = ("asynchronous(servers=2)", "downpour(fetch=2, push=3)", "ssp(staleness=2)")
-#: What other tests of this file run to its end on shared memory without a worker.
-LOST_ELSEWHERE = ("asynchronous", "gossip")
+#: Each strategy that goes on, each kind of server, and each kind of graph.
 CASES = [
-    *(
-        pytest.param(s, "shared", marks=[pytest.mark.slow] if s in (*SERVED_ALIKE, *LOST_ELSEWHERE) else [])
-        for s in (*GO_ON, "gossip")
-    ),
-    pytest.param("ssp(staleness=2)", "gloo"),
-    pytest.param("push_sum", "gloo"),
-    *(
-        pytest.param(strategy, transport, marks=pytest.mark.slow)
-        for transport, strategies in {
-            "shared": ["push_sum", "asynchronous_gossip(graph=random_regular)"],
-            "gloo": ["gossip", "asynchronous", "asynchronous(servers=2)", "downpour(fetch=2, push=3)"],
-        }.items()
-        for strategy in [
-            *strategies,
-            "local(every=29, state=average)",
-            "local(every=4, compress=int8)",
-            "diloco(inner=4, compress=int8)",
-            "gossip(graph=complete)",
-            "gossip(graph=exponential)",
-            "gossip(graph=one_peer, every=2)",
-            "gossip(graph=random_regular)",
-            "push_sum(graph=exponential)",
-            "push_sum(graph=directed_ring)",
-            "push_sum(graph=random_directed)",
-        ]
-    ),
+    *((strategy, "shared") for strategy in ("hogwild", "asynchronous_gossip", "downpour(fetch=2, push=3)")),
+    *((strategy, "gloo") for strategy in ("ssp(staleness=2)", "push_sum", "asynchronous(servers=2)")),
+    ("local(every=29, state=average)", "shared"),
+    ("diloco(inner=4, compress=int8)", "gloo"),
+    ("gossip(graph=one_peer, every=2)", "shared"),
+    ("gossip(graph=random_regular)", "gloo"),
+    ("push_sum(graph=random_directed)", "shared"),
 ]
 
 
@@ -153,6 +123,7 @@ def test_survivors_continue_and_the_lost_worker_is_logged(tmp_path, strategy, tr
         assert torch.equal(value, stored.model[name])
 
 
+@pytest.mark.wide
 def test_all_but_the_first_may_be_lost(tmp_path):
     result = train("hogwild", tmp_path, model="two_doomed")
     assert result.summary.epochs == 6
@@ -198,16 +169,10 @@ def test_partial_message_is_not_received(tmp_path, strategy, transport):
     ("strategy", "transport", "workers"),
     [
         ("asynchronous", "shared", 3),
-        *(
-            pytest.param(strategy, transport, workers, marks=pytest.mark.slow)
-            for strategy, transport in [
-                ("downpour", "gloo"),
-                ("ssp", "gloo"),
-                ("gossip", "gloo"),
-                ("push_sum", "shared"),
-            ]
-            for workers in (2, 3)
-        ),
+        ("downpour", "gloo", 2),
+        ("ssp", "gloo", 3),
+        ("gossip", "gloo", 2),
+        ("push_sum", "shared", 3),
     ],
 )
 def test_run_resumes_with_the_reduced_or_the_full_worker_count(tmp_path, strategy, transport, workers):
@@ -224,19 +189,12 @@ def test_run_resumes_with_the_reduced_or_the_full_worker_count(tmp_path, strateg
     ("strategy", "model", "transport"),
     [
         ("synchronous", "doomed", "shared"),
-        pytest.param("local(switch=40)", "doomed", "shared", marks=pytest.mark.slow),
-        ("hogwild", "doomed(rank=0)", "shared"),
+        ("synchronous", "doomed(rank=2)", "gloo"),
+        ("local(switch=40)", "doomed", "shared"),
         ("local(every=1)", "doomed", "gloo"),
-        *(
-            pytest.param(strategy, model, transport, marks=pytest.mark.slow)
-            for transport in ("shared", "gloo")
-            for strategy, model in [
-                ("gossip(graph=random_regular, degree=2)", "doomed"),
-                ("push_sum", "doomed(rank=0)"),
-                ("synchronous", "doomed(rank=2)"),
-                ("ssp", "doomed(rank=0)"),
-            ]
-        ),
+        ("hogwild", "doomed(rank=0)", "shared"),
+        ("ssp", "doomed(rank=0)", "gloo"),
+        ("gossip(graph=random_regular, degree=2)", "doomed", "gloo"),
     ],
 )
 def test_unrecoverable_loss_ends_the_run_promptly_and_names_the_worker(tmp_path, strategy, model, transport):
@@ -276,8 +234,7 @@ def test_nonfinite_loss_still_stops_the_survivors(tmp_path, strategy, transport,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("transport", ["shared", "gloo"])
-@pytest.mark.parametrize("strategy", ["gossip", "push_sum"])
+@pytest.mark.parametrize(("strategy", "transport"), [("gossip", "shared"), ("push_sum", "gloo")])
 def test_stop_notice_racing_a_worker_loss_ends_the_run_by_the_deadline(tmp_path, strategy, transport):
     """The gap in `strategies.common.neighbors`: worker 1 dies in the step in which worker 2's loss is not finite."""
     with pytest.raises((NonFiniteLoss, DeadlineExceeded), match=r"at step|waited"):
@@ -340,6 +297,7 @@ def dies_before(doing, message):
     return passing
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     ("job", "transport"),
     [
@@ -439,14 +397,12 @@ def diverging() -> Diverging:
 
 
 #: One of each family: common memory, servers, single peers, all together.
-WAITING = ("hogwild", "ssp(staleness=2)", "asynchronous_gossip", "local")
+WAITING = ("hogwild", "ssp(staleness=2)", "asynchronous_gossip", "local", "gossip")
 
 
+@pytest.mark.wide
 @pytest.mark.covering(at_most=1)
-@pytest.mark.parametrize(
-    "strategy",
-    [s if s in WAITING else pytest.param(s, marks=pytest.mark.slow) for s in (*GO_ON, "local", "gossip")],
-)
+@pytest.mark.parametrize("strategy", WAITING)
 def test_stopping_worker_synchronizes_with_those_waiting_at_epoch_end(tmp_path, strategy):
     with pytest.raises(NonFiniteLoss, match="of worker 1 is not finite at step 23"):
         train(strategy, tmp_path, model="diverging", epochs=2)

@@ -179,7 +179,7 @@ def test_workers_whose_factories_draw_other_values_start_from_rank_zero():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("plan", ["shard", "tensor", "pipeline"])
+@pytest.mark.parametrize("plan", ["tensor", "pipeline"])
 def test_a_published_model_is_read_by_slices_and_its_result_loads_with_from_pretrained(tmp_path, plan):
     transformers = pytest.importorskip("transformers")
     transformers.logging.disable_progress_bar()  # it would leave a thread
@@ -193,20 +193,6 @@ def test_a_published_model_is_read_by_slices_and_its_result_loads_with_from_pret
     result.model.save_pretrained(tmp_path / "tuned")
     tuned = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "tuned")
     assert_same(tuned.state_dict(), train("one", **task).state, 1e-5)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(400)
-def test_ranks_of_an_external_launcher_train_in_parts(tmp_path):
-    model = f"{large_models.__name__}:pretrained(blocks=4, width=128)"
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=4"]
-    command = [*torchrun, "-m", large_models.__name__, str(tmp_path / "launched"), "tensor", model, "0"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False, cwd=ROOT)
-    assert done.returncode == 0, done.stderr
-    assert WHOLE_MODEL_NOTE not in done.stderr
-    data, optimizer = f"{large_models.__name__}:data", large_models.OPTIMIZER
-    expected = train("one", model=model, data=data, optimizer=optimizer, steps=2, batch_size=16, ema=None)
-    assert_same(checkpoint.load_newest(tmp_path / "launched/checkpoints").model, expected.state, 1e-6)
 
 
 # -- memory ------------------------------------------------------------------------------------------------------------

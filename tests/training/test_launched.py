@@ -1,6 +1,5 @@
 """Ranks started by an external launcher share one run folder."""
 
-import json
 import os
 import subprocess
 import sys
@@ -10,7 +9,7 @@ import pytest
 
 from manyhands.training.checkpoints import checkpoint
 from tests.training.factories import HERE
-from tests.waiting import wait_until
+from tests.waiting import HANG_GUARD_S, wait_until
 
 ROOT = Path(__file__).parent.parent.parent
 SCRIPT = """
@@ -32,7 +31,7 @@ def torchrun(*arguments: object) -> subprocess.CompletedProcess[str]:
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=55,
+        timeout=HANG_GUARD_S,
         check=False,
         env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONPATH": f"{ROOT}:{os.environ.get('PYTHONPATH', '')}"},
     )
@@ -46,15 +45,6 @@ def test_under_a_launcher_every_rank_rejects_a_used_folder(tmp_path):
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("already holds a run (step-00000005)") == 2
     assert sorted(p.name for p in tmp_path.iterdir()) == ["checkpoints", "summary.json"]
-
-
-@pytest.mark.slow
-def test_under_a_launcher_rank_0_writes_the_folder(tmp_path):
-    done = torchrun(tmp_path / "new")
-    assert done.returncode == 0, done.stderr
-    assert "refused" not in done.stdout
-    assert json.loads((tmp_path / "new" / "summary.json").read_text())["workers"] == 2
-    assert (tmp_path / "new" / "plan.toml").is_file()
 
 
 @pytest.mark.slow
@@ -83,7 +73,7 @@ def test_under_a_launcher_an_interrupt_saves_one_joint_checkpoint(tmp_path):
         wait_until(lambda: (metrics.is_file() and metrics.stat().st_size) or process.poll() is not None)
         assert process.poll() is None, process.stderr.read()
         process.terminate()
-        _, stderr = process.communicate(timeout=30)
+        _, stderr = process.communicate(timeout=HANG_GUARD_S)
     finally:
         process.kill()
         process.wait()

@@ -2,14 +2,12 @@
 
 import json
 import math
-import subprocess
-import sys
 from xml.etree import ElementTree
 
 import pytest
 
 import manyhands as mh
-from manyhands import api
+from manyhands import api, cli
 from manyhands.cli.plan_picture import render_plan_svg
 
 TASK = mh.Task(model="perceptron(hidden=(12, 10))", data="digits", steps=4, batch_size=24, optimizer="adam")
@@ -72,32 +70,21 @@ def test_a_picture_has_a_box_for_each_part_of_each_matrix(mesh):
     assert all(f"worker {part.rank}" in words for part in found.parts)
 
 
-def manyhands(folder, *arguments):
-    return subprocess.run(
-        [sys.executable, "-m", "manyhands", *arguments],
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-
-
 @pytest.mark.slow
-def test_outline_works_from_the_command_line(tmp_path):
+def test_outline_works_from_the_command_line(tmp_path, capsys):
     asked = ["plan", "--model", "perceptron(hidden=16)", "--data", "digits", "--mesh", "pipeline=2"]
-    done = manyhands(tmp_path, *asked, "--draw", "it.svg")
-    assert done.returncode == 0, done.stderr
-    assert "stage 0 from flatten" in done.stdout
-    assert "rank 0  F0 F1" in done.stdout
+    assert cli.main([*asked, "--draw", str(tmp_path / "it.svg")]) == 0
+    shown = capsys.readouterr().out
+    assert "stage 0 from flatten" in shown
+    assert "rank 0  F0 F1" in shown
     assert (tmp_path / "it.svg").read_text().startswith("<svg")
-    predicted = json.loads(manyhands(tmp_path, *asked, "--json").stdout)
+    assert cli.main([*asked, "--json"]) == 0
+    predicted = json.loads(capsys.readouterr().out)
     assert predicted["bubble"] == pytest.approx(1 / 9)  # (p - 1) / (m + p - 1) with m = 8
     assert [worker["stages"] for worker in predicted["workers"]] == [[0], [1]]
 
 
 @pytest.mark.slow
-def test_unsupported_picture_format_is_rejected(tmp_path):
-    done = manyhands(tmp_path, "plan", "--data", "digits", "--draw", "it.png")
-    assert done.returncode == 2
-    assert "name that ends in .svg" in done.stderr
+def test_unsupported_picture_format_is_rejected(tmp_path, capsys):
+    assert cli.main(["plan", "--data", "digits", "--draw", str(tmp_path / "it.png")]) == 2
+    assert "name that ends in .svg" in capsys.readouterr().err

@@ -59,8 +59,15 @@ def test_partitioned_model_trains_like_the_full_one(transport, axis):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mesh", ["tensor=2", "data=2,tensor=2", "pipeline=3", "data=2,tensor=2,pipeline=2"])
-@pytest.mark.parametrize("transport", ["gloo", "mpi", "shared"])
+@pytest.mark.parametrize(
+    ("transport", "mesh"),
+    [
+        ("gloo", "data=2,tensor=2"),
+        ("gloo", "pipeline=3"),
+        ("mpi", "pipeline=2"),
+        ("shared", "data=2,tensor=2,pipeline=2"),
+    ],
+)
 def test_partitioned_model_trains_like_the_full_one_everywhere(transport, mesh):
     close(trained("data=1").model.state_dict(), trained(mesh, transport).model.state_dict())
 
@@ -90,6 +97,7 @@ def test_run_resumes_on_another_mesh(tmp_path, first, then):
     close(trained("data=1").model.state_dict(), trained(then, out=tmp_path, resume=True).model.state_dict())
 
 
+@pytest.mark.wide
 def test_channels_last_weights_resume_on_another_mesh(tmp_path):
     # With its default eps, Adam makes whole steps of the rounding errors that Winograd leaves in gradients of zero.
     optimizer = "adam(lr=0.01, eps=1e-4)"
@@ -101,6 +109,7 @@ def test_channels_last_weights_resume_on_another_mesh(tmp_path):
     close(once.model.state_dict(), again.model.state_dict())
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("mesh", ["data=2,tensor=2", "data=2,pipeline=2"])
 def test_a_resume_on_the_same_mesh_is_exact(tmp_path, mesh):
     how = {"strategy": "local(every=3)", "pipeline": "gpipe(cut='hidden2')" if "pipeline" in mesh else None}
@@ -110,6 +119,7 @@ def test_a_resume_on_the_same_mesh_is_exact(tmp_path, mesh):
     assert all(torch.equal(v, again.model.state_dict()[n]) for n, v in once.model.state_dict().items())
 
 
+@pytest.mark.wide
 def test_a_resumed_pipeline_returns_the_buffers_of_all_stages(tmp_path):
     def run(steps, **options):
         torch.manual_seed(0)
@@ -186,6 +196,7 @@ def test_state_unused_by_any_stage_is_unchanged(strategy):
     assert torch.equal(part.model.state_dict()["never"], torch.ones(4))
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("axis", ["tensor", pytest.param("pipeline", marks=pytest.mark.slow)])
 def test_cli_partitions_an_unmodified_user_model(tmp_path, monkeypatch, capsys, axis):
     monkeypatch.chdir(tmp_path)

@@ -119,6 +119,7 @@ def test_every_strategy_resumes_exactly_on_every_transport(tmp_path, name, trans
     assert same_bits(run(task(), out=tmp_path, resume=True), whole)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("optimizer", ["sgd(lr=0.5)", "adagrad(lr=0.1, lr_decay=0.1, initial_accumulator_value=0.1)"])
 def test_a_table_that_is_updated_by_rows_resumes_exactly(tmp_path, optimizer):
     data = "sparse_logistic(samples=200, features=40, support=5)"
@@ -139,6 +140,7 @@ def narrow_dropout(inputs: tuple[int, ...], classes: int) -> torch.nn.Module:
     return factories.dropout(inputs, classes).float()
 
 
+@pytest.mark.wide
 @pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 @pytest.mark.parametrize(
     ("model", "workers", "transport"),
@@ -176,6 +178,7 @@ class Residual(torch.nn.Module):
         return self.head((x + self.block(x)).flatten(1))
 
 
+@pytest.mark.wide
 @pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 @pytest.mark.parametrize(("workers", "transport"), [(1, "single"), pytest.param(2, "shared", marks=pytest.mark.slow)])
 def test_a_resume_on_the_recorded_step_is_exact(tmp_path, workers, transport):
@@ -190,6 +193,7 @@ def test_a_resume_on_the_recorded_step_is_exact(tmp_path, workers, transport):
     assert 0 < difference(run(task(**what), engine="eager"), whole) < 1e-3, "the same numbers up to rounding"
 
 
+@pytest.mark.wide
 def test_auto_resumes_on_the_engine_that_the_run_began_with(tmp_path):
     what = {"model": "perceptron(hidden=9)", "data": f"{__name__}:narrow"}
     train(task(steps=10, **what), out=tmp_path, engine="eager")
@@ -219,6 +223,7 @@ def test_stopping_at_every_few_steps_changes_nothing(tmp_path):
     assert same_bits(result, whole)
 
 
+@pytest.mark.wide
 def test_evaluating_and_checkpointing_do_not_change_training(tmp_path):
     """Checkpoints and evaluations on the way draw no random numbers and touch no state."""
     what = {**NORMED, "epochs": 3, "steps": None}
@@ -257,6 +262,7 @@ def test_a_finished_run_that_is_resumed_keeps_its_summary_and_plan(tmp_path, len
     assert files(tmp_path) == before
 
 
+@pytest.mark.wide
 def test_mid_epoch_resume_has_the_history_of_an_uninterrupted_run(tmp_path):
     length = {"steps": None, "epochs": 3}
     whole = train(task(**length))
@@ -267,6 +273,7 @@ def test_mid_epoch_resume_has_the_history_of_an_uninterrupted_run(tmp_path):
     assert resumed.history[-1]["train_s"] > resumed.history[0]["train_s"] > 0
 
 
+@pytest.mark.wide
 def test_resumed_epoch_loss_covers_the_epoch_on_any_worker_count(tmp_path):
     whole = train(task(), workers=1)
     train(task(steps=10), workers=3, out=tmp_path)
@@ -276,6 +283,7 @@ def test_resumed_epoch_loss_covers_the_epoch_on_any_worker_count(tmp_path):
         assert a["train_loss"] == pytest.approx(b["train_loss"], abs=1e-12)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("transport", ["shared", pytest.param("gloo", marks=pytest.mark.slow)])
 def test_python_and_numpy_generators_are_restored(tmp_path, transport):
     """In processes of their own: the type checker of this one (beartype) draws from ``random`` as it goes."""
@@ -363,15 +371,7 @@ MOVED = [
 ]
 
 
-def moves():
-    for update, optimizer, (before, after) in itertools.product(
-        ["sharded", "replicated"], [f"{HERE}:momentum", "adam(lr=0.01)"], [(1, 2), (2, 1), (2, 3), (4, 2)]
-    ):
-        case = update, optimizer, before, after
-        yield pytest.param(*case, marks=[] if case in MOVED else [pytest.mark.slow])
-
-
-@pytest.mark.parametrize(("update", "optimizer", "before", "after"), list(moves()))
+@pytest.mark.parametrize(("update", "optimizer", "before", "after"), MOVED)
 def test_resume_on_another_worker_count_matches_up_to_rounding(tmp_path, before, after, optimizer, update):
     """Every sample is still seen once an epoch, or the results would differ by far more than 1e-12."""
     strategy = f"synchronous(update={update!r})"
@@ -381,6 +381,7 @@ def test_resume_on_another_worker_count_matches_up_to_rounding(tmp_path, before,
     assert difference(resumed, whole) <= 1e-12
 
 
+@pytest.mark.wide
 def test_workers_that_average_parameters_resume_with_their_own_momentum(tmp_path):
     plan, optimizer = {"workers": 2, "strategy": "replica_average(what='parameters')"}, "adam"
     train(task(optimizer=optimizer, steps=5), out=tmp_path, **plan)
@@ -498,6 +499,7 @@ def rated(parameters):
     return Own(parameters, lr=0.1)
 
 
+@pytest.mark.wide
 @pytest.mark.covering
 @pytest.mark.parametrize("now", ["__main__", "my_script"])
 @pytest.mark.parametrize("then", ["__main__", "__mp_main__", "my_script"])
@@ -533,6 +535,7 @@ def test_data_function_resumes_when_given_by_name(tmp_path):
     assert train(named, workers=1, out=tmp_path, resume=True).summary.steps == STEPS
 
 
+@pytest.mark.wide
 def test_permitted_changes_apply_at_an_epoch_boundary(tmp_path):
     train(task(steps=7), out=tmp_path)
     assert train(task(seed=5), out=tmp_path, resume=True).summary.seed == 5
@@ -544,6 +547,7 @@ def test_without_a_schedule_a_resume_may_have_another_learning_rate(tmp_path):
     assert slow.summary.steps == STEPS
 
 
+@pytest.mark.wide
 def test_a_tied_model_is_stored_once_and_resumes_exactly(tmp_path):
     from safetensors.torch import load_file
 

@@ -1,12 +1,10 @@
 """Training a network that is partitioned by a scheme, through the public API."""
 
-import subprocess
-import sys
-
 import pytest
 import torch
 
 import manyhands as mh
+from manyhands import cli
 from manyhands.errors import BadInput, InvalidPlan
 from manyhands.training.checkpoints import checkpoint
 
@@ -60,8 +58,17 @@ def test_schemes_work_between_processes(whole, scheme):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("transport", ["gloo", "mpi", "shared"])
-@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize(
+    ("scheme", "transport"),
+    [
+        ("rotate", "gloo"),
+        ("redundant", "mpi"),
+        ("redundant(copies=halo)", "shared"),
+        (DUAL, "gloo"),
+        ("cannon", "shared"),
+        ("spatial", "gloo"),
+    ],
+)
 def test_schemes_work_everywhere(whole, scheme, transport):
     mesh, model = SCHEMES[scheme]
     close(whole[model].model.state_dict(), trained(scheme, mesh, model, transport).model.state_dict())
@@ -81,6 +88,7 @@ def test_run_resumes_with_another_scheme_or_none(tmp_path, whole, scheme):
     close(whole[model].model.state_dict(), trained(how, other, model, out=tmp_path, resume=True).model.state_dict())
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     "scheme", ["rotate", *(pytest.param(s, marks=pytest.mark.slow) for s in ("redundant(copies=halo)", DUAL, "cannon"))]
 )
@@ -109,15 +117,8 @@ def test_invalid_scheme_is_rejected_before_workers_start(plan, says):
 
 
 @pytest.mark.slow
-def test_scheme_works_from_the_command_line(tmp_path):
+def test_scheme_works_from_the_command_line(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
     said = ["--model", PERCEPTRON, "--data", "digits", "--steps", "4", "--mesh", "tensor=4", "--tensor", "cannon"]
-    done = subprocess.run(
-        [sys.executable, "-m", "manyhands", "train", *said, "--transport", "threads", "-q"],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    assert "hidden1 block 6×32 of 12×64 on a grid of 2×2" in done.stderr
+    assert cli.main(["train", *said, "--transport", "threads", "-q"]) == 0
+    assert "hidden1 block 6×32 of 12×64 on a grid of 2×2" in capsys.readouterr().err

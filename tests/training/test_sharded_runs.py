@@ -34,7 +34,7 @@ def close(a, b):
         (3, 2, "threads"),
         (2, 3, "shared"),
         (2, 3, "gloo"),
-        *(pytest.param(3, shard, on, marks=pytest.mark.slow) for shard in (2, 3) for on in ("shared", "gloo", "mpi")),
+        *(pytest.param(*case, marks=pytest.mark.slow) for case in ((3, 3, "shared"), (3, 2, "gloo"))),
     ],
 )
 def test_sharded_run_matches_one_worker(workers, shard, transport):

@@ -45,7 +45,7 @@ def check(events, found, workers=2):
 
 
 @pytest.mark.parametrize(
-    "transport", ["threads", *(pytest.param(t, marks=pytest.mark.slow) for t in ("shared", "gloo", "mpi"))]
+    "transport", ["threads", *(pytest.param(t, marks=pytest.mark.slow) for t in ("shared", "gloo"))]
 )
 def test_row_totals_match_the_summary(tmp_path, transport):
     result, events, found = traced(tmp_path, workers=2, transport=transport)

@@ -99,13 +99,12 @@ def test_tensorboard_is_written_unless_others_are_named(tmp_path):
 
 @pytest.mark.e2e("mlflow-skinny")
 @pytest.mark.filterwarnings("ignore:codecs.open")  # in mlflow's file store
-@pytest.mark.parametrize("workers", [1, 2])
-def test_mlflow_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
+def test_mlflow_receives_the_runs_metrics(tmp_path, monkeypatch):
     mlflow = pytest.importorskip("mlflow")
     monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "store").as_uri())
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
-    result = train(tmp_path / "run", workers, log="mlflow")
-    result = train(tmp_path / "run", workers, log="mlflow", epochs=3, resume=True)
+    result = train(tmp_path / "run", 2, log="mlflow")
+    result = train(tmp_path / "run", 2, log="mlflow", epochs=3, resume=True)
     client = mlflow.MlflowClient()
     [run] = client.search_runs(["0"])
     assert run.info.status == "FINISHED"
@@ -117,12 +116,11 @@ def test_mlflow_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
 
 
 @pytest.mark.e2e("wandb")
-@pytest.mark.parametrize("workers", [1, 2])
-def test_wandb_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
+def test_wandb_receives_the_runs_metrics(tmp_path, monkeypatch):
     wandb = pytest.importorskip("wandb")
     monkeypatch.setenv("WANDB_MODE", "offline")
-    train(tmp_path / "run", workers, log="wandb")
-    train(tmp_path / "run", workers, log="wandb", epochs=3, resume=True)
+    train(tmp_path / "run", 2, log="wandb")
+    train(tmp_path / "run", 2, log="wandb", epochs=3, resume=True)
     wandb.teardown()  # the client's own server, which serves a process as long as it lives
     name = json.loads((tmp_path / "run" / trackers.IDS_FILE).read_text())["wandb"]
     files = list((tmp_path / "run" / "wandb").glob(f"offline-run-*-{name}/run-{name}.wandb"))

@@ -45,32 +45,24 @@ def in_a_loop(model, x, y, loss, steps=8, make=SGD):
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(16) % 3
 Y[torch.tensor([0, 1, 2, 3, 4, 5, 6, 7, 9])] = -100  # all that the first of two workers has
+WEIGHTED_LOSS = nn.CrossEntropyLoss(weight=torch.tensor([1.0, 2.0, 4.0]))
 
 
 def from_logarithms(outputs, target):
     return F.nll_loss(outputs, target)
 
 
-@pytest.mark.covering
 @pytest.mark.parametrize(
-    "loss",
+    ("loss", "options"),
     [
-        nn.CrossEntropyLoss(),
-        nn.CrossEntropyLoss(weight=torch.tensor([1.0, 2.0, 4.0])),
-        F.cross_entropy,
-        "cross_entropy",
+        (nn.CrossEntropyLoss(), {}),
+        (WEIGHTED_LOSS, {"micro_batches": 3}),
+        (F.cross_entropy, {}),
+        ("cross_entropy", {"micro_batches": 3}),
+        pytest.param(WEIGHTED_LOSS, {"transport": "gloo"}, marks=pytest.mark.slow),
+        pytest.param(nn.CrossEntropyLoss(), {"shard": 3}, marks=pytest.mark.slow),
     ],
-    ids=["module", "weights", "function", "ours"],
-)
-@pytest.mark.parametrize(
-    "options",
-    [
-        {},
-        {"micro_batches": 3},
-        pytest.param({"transport": "gloo"}, marks=pytest.mark.slow),
-        pytest.param({"shard": 3}, marks=pytest.mark.slow),
-    ],
-    ids=str,
+    ids=["module", "weights", "function", "ours", "gloo", "sharded"],
 )
 def test_ignored_labels_have_no_weight(loss, options):
     model = nn.Linear(4, 3)
@@ -149,6 +141,7 @@ def drawn(seed, buffers):
     return mh.train(task, plan, evaluate="never", progress=False).model.seen
 
 
+@pytest.mark.wide
 def test_every_generator_differs_by_worker_and_repeats_by_seed():
     first = drawn(0, "rank0")
     assert torch.equal(first, drawn(0, "rank0"))

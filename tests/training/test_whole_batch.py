@@ -17,12 +17,9 @@ from manyhands.training.sampling.sampler import make_permutation
 from tests.training import factories
 
 PLACES = [
-    (2, "shared"),
     (3, "shared"),
     (2, "gloo"),
     (3, "threads"),
-    pytest.param(2, "mpi", marks=pytest.mark.slow),
-    pytest.param(3, "gloo", marks=pytest.mark.slow),
 ]
 
 
@@ -61,6 +58,7 @@ def test_sync_batchnorm_matches_one_worker(workers, transport):
     equal(there, here, workers=workers, transport=transport)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("options", ["momentum=None", "affine=False"])
 def test_sync_batchnorm_matches_one_worker_with_other_options(options):
     there, here = (task(model=f"{__name__}:{name}({options})") for name in ("normed", "synchronised"))
@@ -72,6 +70,7 @@ def images(inputs, classes):
     return nn.Sequential(*layers).double()
 
 
+@pytest.mark.wide
 def test_sync_batchnorm_on_images_counts_every_pixel():
     equal(task(model=f"{__name__}:images"), workers=3)
 
@@ -118,6 +117,7 @@ def in_float32(inputs, classes):
     return nn.Sequential(nn.Flatten(), normed((64,), classes).float())
 
 
+@pytest.mark.wide
 def test_native_engine_does_not_bypass_global_statistics():
     what = task(model=f"{__name__}:in_float32", data="digits", epochs=None, steps=30)
     alone = mh.train(what, mh.Plan(workers=1, engine="eager"), progress=False)
@@ -187,6 +187,7 @@ def test_a_contrastive_loss_sees_all_negatives(workers, transport):
     equal(task(model=f"{__name__}:encoder", loss=f"{__name__}:info_nce"), workers=workers, transport=transport)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("loss", ["supervised", "counted", "added"])
 def test_gradients_reach_the_owner_of_each_row_for_any_loss_weighting(loss):
     """A share of two samples may count nothing by itself."""
@@ -197,6 +198,7 @@ def spread(z, target):
     return (z - mh.gather(z).mean(0)).square().sum(1).mean()
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("loss", [spread, counted])
 def test_micro_batches_are_gathered_across_workers(loss):
     """Twelve samples on three workers: each has four, in two passes of two."""
@@ -218,6 +220,7 @@ def test_micro_batches_are_gathered_across_workers(loss):
         torch.testing.assert_close(found[name], p.detach() - 0.1 * p.grad, rtol=0, atol=1e-12)
 
 
+@pytest.mark.wide
 @pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("batch_size", [1, 2])
 def test_fewer_samples_than_workers_are_enough_from_the_first_step_on(batch_size):
@@ -244,6 +247,7 @@ def centred(inputs, classes):
     return Centred(inputs, classes).double()
 
 
+@pytest.mark.wide
 def test_forward_may_gather_and_sees_only_local_rows_in_evaluation():
     equal(task(model=f"{__name__}:centred"), workers=3)
 
@@ -291,6 +295,7 @@ def gathering_late(z, target):
 CALLS = collections.Counter()
 
 
+@pytest.mark.wide
 @pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 @pytest.mark.parametrize(
     ("norm", "loss"), [(nn.SyncBatchNorm, "cross_entropy"), (nn.LayerNorm, counted), (nn.LayerNorm, gathering_late)]

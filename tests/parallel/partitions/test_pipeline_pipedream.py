@@ -100,6 +100,7 @@ def test_one_stage_is_plain_sgd_bit_for_bit():
     assert four.summary.staleness_max == 0
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("mesh", ["pipeline=2", pytest.param("data=2,tensor=2,pipeline=2", marks=slow)])
 def test_training_is_deterministic_and_reports_staleness(mesh):
     plan_options = {
@@ -114,6 +115,7 @@ def test_training_is_deterministic_and_reports_staleness(mesh):
     assert first.plan.pipeline.startswith("pipedream(cut=")
 
 
+@pytest.mark.wide
 def test_resume_is_exact_and_continues_on_another_mesh(tmp_path):
     plan_options = {"micro_batches": 4, "pipeline": "pipedream(cut='hidden2')"}
     once = train("pipedream", "pipeline=2", plan_options=plan_options)
@@ -124,6 +126,7 @@ def test_resume_is_exact_and_continues_on_another_mesh(tmp_path):
     assert train("synchronous", "tensor=2", out=tmp_path, resume=True, steps=8).summary.steps == 8
 
 
+@pytest.mark.wide
 def test_outline_matches_measured_traffic():
     plan_options = {"micro_batches": 4, "pipeline": "pipedream(cut='hidden2')"}
     task = mh.Task(model="perceptron(hidden=(12, 10))", data="digits", steps=2, batch_size=24)

@@ -142,6 +142,7 @@ def test_model_with_its_own_loss_trains_and_evaluates_like_one_process():
     assert result.plan.pipeline.endswith("replay=True)")
 
 
+@pytest.mark.wide
 def test_loss_gets_structured_outputs():
     assert_trains_like_a_loop(build(), split_labels(make_samples()), read_logits)
 
@@ -149,6 +150,7 @@ def test_loss_gets_structured_outputs():
 slow = pytest.mark.slow
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     ("kind", "plan"),
     [
@@ -166,6 +168,7 @@ def test_schedules_meshes_and_ties_train_like_one_process(kind, plan):
     assert_trains_like_a_loop(build(kind), split_labels(make_samples()), **plan)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     "plan",
     [
@@ -204,6 +207,7 @@ def test_large_head_is_balanced_against_the_blocks():
     assert plan_for(build()).find_split_points(2, scale=100, refines=False)[0] in ("blocks.2", "blocks.3")
 
 
+@pytest.mark.wide
 def test_boundary_moves_into_a_block_if_that_is_faster():
     class Pair(nn.Module):
         def __init__(self) -> None:
@@ -239,6 +243,7 @@ def test_meta_model_is_split_like_the_real_one():
     assert "embedding.weight" in set(found[0][2]) - set(found[0][1])  # the last stage owns the tied table
 
 
+@pytest.mark.wide
 def test_only_the_rows_of_a_tied_table_are_sent():
     def count_sent_B(vocabulary):
         task = mh.Task(
@@ -416,6 +421,7 @@ def test_no_stage_begins_inside_an_activation_checkpoint():
         planner.build_layout(["b"])
 
 
+@pytest.mark.wide
 def test_untraceable_body_is_split_by_replaying():
     class Wrapper(nn.Module):
         def __init__(self) -> None:
@@ -452,6 +458,7 @@ class CosineHead(nn.Module):
         return nn.functional.normalize(self.body(x)) @ nn.functional.normalize(self.head.weight).T
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("pipeline", ["gpipe(cut='head')", "gpipe"])
 def test_a_stage_begins_at_a_module_whose_weight_is_only_read(pipeline):
     def train(**plan):
@@ -484,6 +491,7 @@ class FunctionalLayers(nn.Module):
         return x
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     ("called", "is_nested", "stages", "pipeline"),
     [

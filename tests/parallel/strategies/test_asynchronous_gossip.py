@@ -15,7 +15,7 @@ from manyhands.training.plan import parse_strategy
 from tests.matrices import halved
 from tests.parallel.strategies.gossip_jobs import started
 
-ON = ("threads", "shared", pytest.param("mpi", marks=pytest.mark.slow))
+ON = ("threads", "shared")
 TEXTS = (
     "asynchronous_gossip",
     "asynchronous_gossip(graph='ring')",
@@ -113,7 +113,9 @@ def disagreement(results, which):
     return float((rows - rows.mean(0)).norm())
 
 
-@pytest.mark.parametrize(("text", "size", "on"), halved(TEXTS[:2], [2, 5], ON))
+@pytest.mark.parametrize(
+    ("text", "size", "on"), [*halved(TEXTS[:2], [2, 5], ON), pytest.param(TEXTS[0], 3, "mpi", marks=pytest.mark.slow)]
+)
 def test_racing_exchanges_conserve_the_sum_and_converge(text, size, on):
     results = run_ranks(racing, size, on=on, args=(text, 100, 0.0))
     mean = torch.stack([r["start"] for r in results]).mean(0)

@@ -505,6 +505,7 @@ def test_a_rule_that_reads_what_it_has_just_written_does_not(mutant):
         check_conservation(mutant, 3, 0.9, 1)
 
 
+@pytest.mark.wide
 @settings(max_examples=10)  # up to thousands of steps each
 @given(SPRINGS)
 def test_springs_alone_bring_all_to_the_mean_of_workers_and_centre(system):
@@ -650,6 +651,7 @@ def draws(steps: int, chains: int, seed: int) -> tuple[torch.Tensor, torch.Tenso
     return x, x.sum(-1, keepdim=True) + torch.randn(steps, chains, 1, generator=generator, dtype=torch.float64)
 
 
+@pytest.mark.wide
 def test_the_variance_of_the_average_falls_as_one_over_the_number_of_workers():
     """Zinkevich et al.'s reason to average; the slope in log-log is −1 within 0.15. 400 runs for each k."""
     ks, runs = [1, 2, 4, 8, 16], 400
@@ -729,6 +731,7 @@ def test_a_part_that_no_task_has_computed_is_named():
         reduce_parts([], 0)
 
 
+@pytest.mark.wide
 def test_separate_runs_whose_models_are_averaged_are_parallel_sgd():
     generator = torch.Generator().manual_seed(1)
     x, y = torch.randn(48, 5, generator=generator).double(), torch.arange(48) % 3
@@ -806,6 +809,7 @@ def test_resume_is_exact_within_and_at_the_end_of_a_period(tmp_path, strategy, o
     assert same_bits(train(tmp_path, strategy, 18, out=tmp_path, resume=True, **options), whole)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("mode", ["synchronous", "round_robin"])
 def test_a_resume_of_eamsgd_is_exact(tmp_path, mode):
     strategy = f"elastic(every=4, mode={mode!r}, momentum=0.9)"
@@ -815,6 +819,7 @@ def test_a_resume_of_eamsgd_is_exact(tmp_path, mode):
     assert same_bits(train(tmp_path, strategy, 18, out=tmp_path, resume=True, **options), whole)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("strategy", ["elastic(every=3)", "elastic(every=3, mode='round_robin')"])
 def test_on_another_number_of_workers_the_centre_goes_on_from_the_checkpoint(tmp_path, strategy):
     train(tmp_path, strategy, 12, workers=2, out=tmp_path, transport="threads")
@@ -824,6 +829,7 @@ def test_on_another_number_of_workers_the_centre_goes_on_from_the_checkpoint(tmp
     assert all(torch.equal(resumed.state[k], kept[k]) for k in kept)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     "strategy", ["elastic(every=3, mode='round_robin')", "local(every=4, state='average')", "diloco(inner=4)"]
 )
@@ -867,6 +873,7 @@ def test_others_stop_at_the_next_sync_and_name_worker_and_step(text):
         assert len(result["losses"]) in (2, 3)  # before the meeting that ends it
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("strategy", ["local(every=4)", "elastic(every=4, mode='round_robin')"])
 def test_divergence_error_gives_a_hint_and_the_last_good_state(tmp_path, strategy):
     with pytest.raises(NonFiniteLoss) as e:

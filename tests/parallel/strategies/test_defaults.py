@@ -1,5 +1,7 @@
 """Named without options, a scheme reaches 105 % of dense exchange's test loss within 25,600 samples."""
 
+import itertools
+
 import numpy as np
 import pytest
 import torch
@@ -22,27 +24,27 @@ EXCEPTIONS = {
     "dgc": {"steps": 2 * STEPS, "slower": 3},
     "sign_sgd": {"compress": "sign_sgd(feedback=True)"},
 }
-QUICK = {("strom", "large gradients")}
-CELLS = [
-    pytest.param(scheme, task, marks=() if (scheme, task) in QUICK else pytest.mark.slow)
-    for scheme in compressors
-    for task in TASKS
-    if scheme != "none"
-]
+#: The other pairs of a scheme and a task are `extra`.
+SAMPLE = {("strom", "large gradients"), ("two_bit", "small gradients"), ("elastic", "words")}
+
+
+def list_cells(schemes):
+    pairs = itertools.product(schemes, TASKS)
+    return [pytest.param(*pair, marks=() if pair in SAMPLE else pytest.mark.extra) for pair in pairs]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("scheme", "task"), CELLS)
+@pytest.mark.parametrize(("scheme", "task"), list_cells(x for x in compressors if x != "none"))
 def test_a_compressor_learns_as_dense_exchange_does(scheme, task):
     loss = best_loss(task, **{"compress": scheme} | EXCEPTIONS.get(scheme, {}))
     assert loss <= 1.05 * best_loss(task, workers=1)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [2, 4])
-@pytest.mark.parametrize("task", TASKS)
-def test_the_centre_of_elastic_keeps_up(task, workers):
-    assert best_loss(task, "elastic", workers=workers) <= 1.05 * best_loss(task, workers=1)
+@pytest.mark.parametrize("workers", [pytest.param(2, marks=pytest.mark.extra), 4])
+@pytest.mark.parametrize(("strategy", "task"), list_cells(["elastic"]))
+def test_the_centre_of_elastic_keeps_up(strategy, task, workers):
+    assert best_loss(task, strategy, workers=workers) <= 1.05 * best_loss(task, workers=1)
 
 
 values = st.lists(st.floats(-(2.0**20), 2.0**20, width=32).filter(lambda x: not 0 < abs(x) < 1e-20), min_size=1)

@@ -249,10 +249,9 @@ def test_two_workers_resume_with_what_the_servers_held(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("transport", CARRIED)
-def test_two_workers_and_two_servers_learn_as_workers_on_shared_memory_do(transport):
+def test_two_workers_and_two_servers_learn_as_workers_on_shared_memory_do():
     digits = mh.Task(model="perceptron", data="digits", optimizer="sgd(lr=0.05)", batch_size=50, epochs=4)
-    apart = train(digits, "asynchronous(servers=2)", 2, transport)
+    apart = train(digits, "asynchronous(servers=2)", 2, "gloo")
     common = train(digits, "asynchronous(servers=2)", 2, "shared")
     assert apart.summary.workers == 2
     assert apart.summary.test_accuracy > 0.8
@@ -332,19 +331,29 @@ def started_at(pid: int) -> int:
         return int(stat.read().rpartition(")")[2].split()[19])
 
 
+@pytest.mark.wide
 def test_a_killed_server_of_a_run_is_called_a_server():
     with pytest.raises(WorkerFailed, match=r"server 0 \(rank 2\) failed: its process was killed by SIGKILL"):
         train(task(model=f"{HERE}:EndsTheServer"), "asynchronous", 2)
 
 
+@pytest.mark.wide
 def test_a_killed_worker_ends_servers_and_workers():
     error, _ = ended_by(signal.SIGKILL, 1, timeout_s=UNREACHABLE_TIMEOUT_S)
     assert isinstance(error, WorkerFailed)
     assert error.rank == 1
 
 
-@pytest.mark.parametrize("transport", CARRIED)
-@pytest.mark.parametrize("where", ["start", "forward", "evaluation"])
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("where", "transport"),
+    [
+        ("start", "gloo"),
+        ("forward", "gloo"),
+        ("evaluation", "gloo"),
+        pytest.param("forward", "mpi", marks=pytest.mark.slow),
+    ],
+)
 def test_a_worker_that_raises_ends_everything_and_shows_its_own_traceback(tmp_path, where, transport):
     model = f"{factories.HERE}:fragile(folder={str(tmp_path)!r}, how='raise', where={where!r})"
     with pytest.raises(WorkerFailed) as e:

@@ -493,12 +493,11 @@ def test_excluded_workers_and_skipped_steps_are_logged_once(caplog):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("on", ["shared", *(pytest.param(on, marks=pytest.mark.slow) for on in ("simulated", "gloo"))])
-def test_one_worker_that_sends_garbage_ruins_the_mean_and_no_robust_rule(on):
-    ruined = run_ranks(digits, 5, on=on, args=("synchronous(update='replicated')", 2))
+def test_one_worker_that_sends_garbage_ruins_the_mean_and_no_robust_rule():
+    ruined = run_ranks(digits, 5, on="shared", args=("synchronous(update='replicated')", 2))
     assert ruined[0]["accuracy"] < 0.5
     for rule in ("median", "trimmed_mean(f=1)", "krum(f=1)", "multi_krum(f=1)"):
-        results = run_ranks(digits, 5, on=on, args=(text_of(rule), 2))
+        results = run_ranks(digits, 5, on="shared", args=(text_of(rule), 2))
         assert results[0]["accuracy"] > 0.8, rule
         assert all(torch.equal(r["parameters"], results[0]["parameters"]) for r in results)
 

@@ -363,16 +363,16 @@ def test_rule_without_backups_equals_synchronous(rule, name, on):
     assert max(mine[0]["sent_B"]) == 2 * n_B  # all gradients are at the server anyway
 
 
-@pytest.mark.parametrize("on", ["simulated", pytest.param("gloo", marks=pytest.mark.slow)])
-def test_one_worker_that_sends_garbage_ruins_the_mean_and_no_robust_rule(on):
-    assert ranks(digits, 5, "backup_workers(backups=0)", 2, on=on)[0]["accuracy"] < 0.5
-    rules = ("median", "trimmed_mean(f=1)", "krum(f=1)", "multi_krum(f=1)") if on == "simulated" else ("krum(f=1)",)
+@pytest.mark.wide
+def test_one_worker_that_sends_garbage_ruins_the_mean_and_no_robust_rule():
+    assert ranks(digits, 5, "backup_workers(backups=0)", 2, on="simulated")[0]["accuracy"] < 0.5
+    rules = ("median", "trimmed_mean(f=1)", "krum(f=1)", "multi_krum(f=1)")
     for rule in rules:
-        assert ranks(digits, 5, text_of(rule), 2, on=on)[0]["accuracy"] > 0.8, rule
+        assert ranks(digits, 5, text_of(rule), 2, on="simulated")[0]["accuracy"] > 0.8, rule
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("on", ["shared", "gloo", IN_WINDOWS])
+@pytest.mark.parametrize("on", ["shared", "gloo"])
 def test_a_rule_and_a_backup_bear_a_liar_and_somebody_slow(on):
     results = ranks(digits, 5, text_of("median", backups=1), 2, 7, on=on)
     assert all(r["accuracy"] > 0.8 for r in results)
@@ -380,7 +380,7 @@ def test_a_rule_and_a_backup_bear_a_liar_and_somebody_slow(on):
 
 
 @pytest.mark.covering
-@pytest.mark.parametrize("on", ["threads", "gloo", IN_WINDOWS])
+@pytest.mark.parametrize("on", ["threads", "gloo"])
 @pytest.mark.parametrize("what", ["loss", "gradient"])
 def test_too_many_nonfinite_vectors_stop_all_without_an_update(what, on):
     for said in ranks(spoilt, 5, what, on=on):

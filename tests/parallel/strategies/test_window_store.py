@@ -244,6 +244,7 @@ def kinds(comm: Communicator) -> str:
     return type(Asynchronous(servers=2).open_store(replica, comm)).__name__
 
 
+@pytest.mark.wide
 def test_servers_are_memory_where_workers_reach_any():
     assert run_ranks(kinds, 2, on="mpi") == [WindowStore.__name__] * 2
     assert run_ranks(kinds, 2, on="shared") == [SharedMemoryStore.__name__] * 2
