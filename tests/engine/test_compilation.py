@@ -147,6 +147,21 @@ def test_the_helper_of_an_update_between_replayed_steps_is_not_compiled(graphs):
     assert len(graphs) == 1
 
 
+@pytest.mark.parametrize(("compilation_s", "count"), [(compilation.COMPILATION_S, 0), (1e-6, 1)])
+def test_a_validation_after_replayed_steps_is_compiled_only_if_it_takes_as_long_as_that(
+    graphs, monkeypatch, compilation_s, count
+):
+    monkeypatch.setattr(compilation, "COMPILATION_S", compilation_s)
+    with mh.accelerate() as acceleration:
+        model = torch.compile(Model())
+        for _ in range(2):
+            train(model)
+            with torch.no_grad():
+                for _ in range(10 * PATIENCE):
+                    model(torch.ones(3, 4))
+    assert (acceleration.report().native_steps, len(graphs)) == (2 * STEPS, count)
+
+
 def test_without_a_cpp_compiler_the_code_stays_uncompiled(graphs, monkeypatch, caplog):
     monkeypatch.setattr(compilation, "find_compiler_problem", lambda: "there is no compiler")
     with mh.accelerate():

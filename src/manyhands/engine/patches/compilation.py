@@ -33,6 +33,7 @@ from manyhands.engine.compiled import find_compiler_problem
 from manyhands.engine.tape.follow import wrappers
 from manyhands.engine.tape.follow.attachment import ROUTE_MARK
 from manyhands.engine.tape.follow.follower import Follower
+from manyhands.engine.tape.follow.step import Scope
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +41,8 @@ log = logging.getLogger(__name__)
 MAX_MISSES = 32
 #: An update calls its helpers for each parameter. This is how many calls between replayed steps count as one step.
 CALLS_PER_UPDATE = 256
+#: Compiling takes at least this long. Evaluations between replayed steps have to take as long to be worth it.
+COMPILATION_S = 10.0
 #: Only the compiler has most operators for these, so code that gets them is compiled at once.
 _COMPILED_DTYPES = torch.uint16, torch.uint32, torch.uint64
 
@@ -150,17 +153,32 @@ def _count_native(follower: Follower) -> int:
     return statistics.native_steps + statistics.native_evaluations + statistics.native_updates
 
 
+def _weigh_evaluation(follower: Follower) -> float:
+    """Return as how many misses an evaluation counts. It takes about a third of the time of a training step."""
+    time_s = 0.0 if follower.newest is None else follower.newest.cost.eager_s / 3
+    return min(MAX_MISSES * time_s / COMPILATION_S, 1.0)
+
+
 def _judge_call(history: _CallHistory, follower: Follower, *, has_progressed: bool, has_evaluated: bool) -> None:
     follower.statistics.uncompiled_calls += 1
     step = follower.step if follower.is_in_step else None
     if has_progressed or (step is not None and (step.tape is not None or step.native_calls)):
         history.misses = 0
-    elif step is None and not (follower.passing_thread or is_in_backward()):
-        if has_evaluated or not (native_steps := follower.statistics.native_steps):
+        return
+    has_grad, native_steps = torch.is_grad_enabled(), follower.statistics.native_steps
+    is_in_round = step is not None or follower.passing_thread or is_in_backward()
+    if is_in_round or (has_grad and follower.bypass.is_active):  # all its calls count as one
+        number = follower.early.steps + follower.statistics.torch_evaluations.total()
+        if history.last_step == number:
+            return
+        history.last_step = number
+        has_evaluated = True
+        if has_grad or (step is not None and step.scope is not Scope.CALL):
             history.misses += 1
-        elif history.native_steps == native_steps:
-            history.misses += 1 / CALLS_PER_UPDATE
-        else:
-            history.misses, history.native_steps = 0, native_steps
-    elif history.last_step != (number := follower.early.steps + follower.statistics.torch_evaluations.total()):
-        history.misses, history.last_step = history.misses + 1, number
+            return
+    if not native_steps:
+        history.misses += 1
+    elif history.native_steps == native_steps:
+        history.misses += max(_weigh_evaluation(follower) * has_evaluated, 1 / CALLS_PER_UPDATE)
+    else:
+        history.misses, history.native_steps = 0, native_steps
