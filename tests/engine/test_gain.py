@@ -12,7 +12,9 @@ import manyhands as mh
 from manyhands._internal import torch_times
 from manyhands._internal.torch_times import TorchTime
 from manyhands.engine.acceleration_report import AccelerationReport, CostlyReason
-from manyhands.engine.tape.policy.ledger import ReplayStatistics
+from manyhands.engine.tape.ir.reasons import Reason
+from manyhands.engine.tape.policy import ledger, look_times
+from manyhands.engine.tape.policy.ledger import ReplayStatistics, TimeAccount
 from tests.waiting import HANG_GUARD_S
 
 REPORT = AccelerationReport(100, {}, 1, 5, {}, 100, {}, native_s=9.0, overhead_s=1.0, training_s=10.0, plain_s=25.0)
@@ -37,6 +39,10 @@ def train(steps):
         ({"plain_s": 11.0}, "so it was about as fast."),
         ({"plain_s": 8.0}, "so it was slower."),
         ({"plain_s": 8.0, "untimed_s": 3.0}, "cannot be estimated"),
+        ({"plain_s": 9.3}, "so it was slower."),
+        ({"plain_s": 10.0, "watched_s": 6.0}, "cannot be estimated"),
+        ({"plain_s": 9.0, "watched_s": 6.0}, "at most 9.0 s, so it was slower."),
+        ({"watched_s": 5.0}, "at least 20.0 s, so it was at least 2.0 times as fast."),
         ({"training_s": 0.5}, "too short to tell"),
         ({"native_steps": 3}, "too short to tell"),
     ],
@@ -54,6 +60,7 @@ def test_the_first_line_has_the_gain_and_no_term_of_the_engine(changes, words):
         ({"native_s": 3.0}, "faster loading and logging, which took 60%."),
         ({"reasons": (CostlyReason("why", 4.0, "", "", "Try float32."),)}, "try float32. That concerns 40%"),
         ({"reasons": (CostlyReason("why", 2.0, "", "", "", is_overhead=True),)}, "a longer training"),
+        ({"reasons": (CostlyReason("why", 4.0, "a.py:7", "", ""),), "watched_s": 20.0}, "since why (a.py:7)."),
     ],
 )
 def test_the_second_line_names_what_would_help_most(changes, words):
@@ -102,6 +109,33 @@ def test_the_times_of_programs_that_are_gone_shrink_to_a_sum():
         statistics.keep_time(times, owner or nn.Identity())
     assert len(statistics.torch_times) == 2
     assert statistics.dropped_s == 12.0
+
+
+def test_watched_steps_count_as_torchs_only_once_a_bypass_has_shown_what_they_lose(monkeypatch):
+    clock = SimpleNamespace(now_s=100.0)
+    for module, name in (ledger, "perf_counter"), (ledger, "process_time"), (look_times, "perf_counter"):
+        monkeypatch.setattr(module, name, lambda: clock.now_s)
+    monkeypatch.setattr(ledger, "read_queued_s", float)
+    statistics, reason = ReplayStatistics(), Reason("why")
+    times = look_times.LookTimes(statistics)
+    times.begin_look()
+    for _ in range(5):
+        began_s = statistics.read_clock()
+        clock.now_s += 3.0
+        statistics.charge(began_s, TimeAccount(0.0, reason), is_watched=True)
+    times.begin_bypass(5, reason)
+    for _ in range(look_times.MIN_PLAIN_ROUNDS):
+        assert (statistics.watched_s, statistics.lost_s) == pytest.approx((15.0, 0.0))
+        clock.now_s += 2.0
+        times.count_round()
+    assert (statistics.watched_s, statistics.lost_s) == pytest.approx((0.0, 5.0), abs=1e-6)
+
+
+def test_a_step_that_torch_computes_under_the_engines_wrappers_is_watched():
+    model = nn.Linear(4, 4).double()
+    with mh.accelerate() as acceleration:
+        model(torch.ones(4).double()).sum().backward()
+    assert 0 < acceleration.report().watched_s < acceleration.report().torch_s  # its backward pass is torch's alone
 
 
 def test_timing_torch_changes_no_bit(monkeypatch):

@@ -13,7 +13,7 @@ from types import FunctionType, MethodType
 from typing import Any, cast
 
 import torch
-from torch import nn
+from torch import is_grad_enabled, nn
 from torch.compiler import is_dynamo_compiling
 
 from manyhands._internal.torch_compat.compiler import get_frame_compiler, hide_from_compiler, is_under_compiler
@@ -70,6 +70,8 @@ def wrap_module_call(module: nn.Module, handle: Callable[..., Any], *, in_replay
     """
     if (compiled := vars(module).get(CALL_OVERRIDE)) is not None:  # it hides the table, and is bound to this module
         return _patch_weakly(module, CALL_OVERRIDE, functools.partial(handle, compiled))
+    if in_replays:
+        vars(module).pop(CALL_OVERRIDE, None)  # that of `skip_wrappers`
     undo = contextlib.ExitStack()
     undo.callback(unpatch := weakref.finalize(module, patch_torch(nn.Module, CALL_OVERRIDE, _route_calls).close))
     unpatch.atexit = False
@@ -89,6 +91,26 @@ def add_shortcut(module: nn.Module, call: Callable[..., Any]) -> contextlib.Exit
     _shortcuts[id(module)] = call
     undo.callback(remove := weakref.finalize(module, _shortcuts.pop, id(module), None))
     remove.atexit = False
+    return undo
+
+
+def skip_wrappers(module: nn.Module, asks: Callable[[nn.Module, bool], bool] | None = None) -> Callable[[], None]:
+    """Let a module's calls skip its shortcut and its wrappers, unless any is for replays; return what undoes that.
+
+    With ``asks``, only those calls do for which that returns True, given the module and whether gradients are on.
+    Otherwise the module gets torch's default for its slot, which `nn.Module.__getstate__` leaves out of copies.
+    """
+    key, reference = id(module), weakref.ref(module)
+    if asks is not None:
+        _skips[key] = asks
+    elif key not in handlers_in_replays:
+        vars(module).setdefault(CALL_OVERRIDE, None)
+
+    def undo() -> None:
+        _skips.pop(key, None)
+        if (alive := reference()) is not None and vars(alive).get(CALL_OVERRIDE) is None:
+            vars(alive).pop(CALL_OVERRIDE, None)
+
     return undo
 
 
@@ -114,8 +136,7 @@ _handlers: dict[int, list[Callable[..., Any]]] = {}
 handlers_in_replays: dict[int, list[Callable[..., Any]]] = {}
 #: The threads whose torch calls the native engine is replaying. Wrappers would take a tenth of their time.
 replaying_threads: set[int] = set()
-#: The ids of the modules whose training it has given up for a while.
-bypassed_modules: set[int] = set()
+_skips: dict[int, Callable[[nn.Module, bool], bool]] = {}
 
 
 def _remove_handler(table: dict[int, list[Callable[..., Any]]], key: int, handle: Callable[..., Any]) -> None:
@@ -134,7 +155,7 @@ class _WrappedCall:
         # Torch's compiler traces this method, and fails on any further parameter with a default.
         if module is None or is_dynamo_compiling():
             return None
-        if (key := id(module)) in bypassed_modules and key not in handlers_in_replays:
+        if (key := id(module)) in _skips and _skips[key](module, is_grad_enabled()) and key not in handlers_in_replays:
             return None
         if key in _shortcuts and owner is not _WrappedCall and get_frame_compiler() is None:
             return _shortcuts[key]

@@ -263,7 +263,8 @@ def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, 
     untimed_s = statistics.untimed_s + ended.layers_s - began.layers_s
     # The loader and what torch has computed would have taken as long. Timed calls stand in for the model's Python.
     timed_s = statistics.dropped_s + sum(x.estimate_s() for x in times)
-    plain_s = training_s - work_s + torch_s - sum(operators_s.values()) + untimed_s + timed_s
+    plain_s = training_s - work_s + torch_s - sum(operators_s.values()) + untimed_s + timed_s - statistics.lost_s
+    lost_s = min(max(statistics.lost_s, 0.0), torch_s)
     # The host may wait for a GPU's replays outside of any step, as when it reads the loss. Torch's time includes that.
     gpu_s, recording_s = ended.gpu_s - began.gpu_s, statistics.torch_s.get(RECORDING, 0.0)
     replays_s = work_s - torch_s - recording_s
@@ -276,6 +277,7 @@ def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, 
         training_s=training_s,
         plain_s=plain_s,
         untimed_s=untimed_s,
+        watched_s=max(statistics.watched_s, 0.0),
         native_steps=statistics.native_steps,
         torch_steps=_count_by_text(statistics.torch_steps),
         programs=statistics.programs,
@@ -288,13 +290,13 @@ def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, 
         torch_evaluations=_count_by_text(statistics.torch_evaluations),
         recorded_steps=statistics.recorded_steps,
         native_s=native_s,
-        torch_s=torch_s,
+        torch_s=torch_s - lost_s,
         outside_s=max(ended.time_s - began.time_s - work_s, 0.0),
         reasons=reasons,
         translations=dict(ended.translations - began.translations),
         uncompiled_calls=statistics.uncompiled_calls,
         obstacle=obstacle,
-        overhead_s=max(round(work_s - native_s - torch_s, 9), 0.0),
+        overhead_s=max(round(work_s - native_s - torch_s + lost_s, 9), 0.0),
         # The tables of stock modules keep no account, and each of their calls saves an operator's time or more.
         estimated_gain_s=store.decisions.gain_s + statistics.native_evaluations * OPERATOR_S,
     )

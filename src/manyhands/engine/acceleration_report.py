@@ -14,7 +14,9 @@ SHOWN_REASONS, MIN_SHOWN_SHARE = 3, 0.01
 #: A training with less time or fewer steps is too short for an estimate of its gain.
 MIN_TRAINING_S, MIN_STEPS = 1.0, 10
 #: Between these estimates, neither a loss nor a gain is claimed.
-MAX_LOSS, MIN_GAIN = 0.9, 1.15
+MAX_LOSS, MIN_GAIN = 0.95, 1.15
+#: There is no estimate if the engine has watched more than this share of what counts as PyTorch's time.
+MAX_WATCHED_SHARE = 0.05
 
 
 @dataclass(frozen=True)
@@ -81,6 +83,8 @@ class AccelerationReport:
     plain_s: float = 0.0
     #: The part of both in kernels of single layers and replayed optimizers, for which torch has not been timed.
     untimed_s: float = 0.0
+    #: The part of both in which the engine has watched torch's calls, and slowed them by an unknown time.
+    watched_s: float = 0.0
     #: The time of replays on GPUs, by CUDA events; how long those have waited between steps, if most steps were
     #: replayed; and the most memory that torch has held on them.
     gpu_s: float = 0.0
@@ -105,9 +109,16 @@ class AccelerationReport:
 
     @property
     def speedup(self) -> float | None:
-        """An estimate of how many times as fast as PyTorch the training was; None if it was too short to tell."""
-        is_long = self.training_s >= MIN_TRAINING_S and self.steps + self.native_evaluations >= MIN_STEPS
-        return self.plain_s / self.training_s if is_long and self.plain_s else None
+        """An estimate of how many times as fast as PyTorch the training was. None if it was too short to tell, or if
+        PyTorch's time is not known from calls that the engine has left alone.
+        """
+        is_known = self._is_long and self.watched_s <= MAX_WATCHED_SHARE * self.plain_s
+        return self.plain_s / self.training_s if is_known else None
+
+    @property
+    def _is_long(self) -> bool:
+        rounds = self.steps + self.native_evaluations + sum(self.torch_evaluations.values())
+        return self.training_s >= MIN_TRAINING_S and rounds >= MIN_STEPS and self.plain_s > 0
 
     def summarize(self, *, estimates: bool = True) -> str:
         """Return a few lines: the gain if it ``estimates`` that, what would help most, where the time went, and the
@@ -130,29 +141,46 @@ class AccelerationReport:
         took = f"manyhands: training took {self.training_s:,.1f} s" + " in all processes together" * (
             self.processes > 1
         )
-        if (ratio := self.speedup) is None:
+        if not self._is_long:
             return [f"{took}, which is too short to tell whether it was faster than PyTorch."]
-        if ratio < MIN_GAIN and self.untimed_s > 0.1 * self.training_s:
-            return [f"{took}. Whether that was faster than PyTorch cannot be estimated here; --compare measures it."]
-        verdict = f"about {ratio:.1f} times as fast" if ratio >= MIN_GAIN else "about as fast"
-        verdict = "slower" if ratio < MAX_LOSS else verdict
-        estimate = f"PyTorch would have taken about {self.plain_s:,.1f} s, so it was {verdict}"
-        return [f"{took}. {estimate}. This is an estimate; --compare measures it.", f"  {self._name_best_remedy()}"]
+        if estimate := self._compare_with_torch():
+            first = f"{took}. PyTorch would have taken {estimate}. This is an estimate; --compare measures it."
+        else:
+            first = f"{took}. Whether that was faster than PyTorch cannot be estimated here; --compare measures it."
+        return [first, f"  {self._name_best_remedy()}"]
+
+    def _compare_with_torch(self) -> str:
+        """Return PyTorch's time with a verdict, or a bound on it that is enough for one; otherwise an empty string."""
+        most = self.plain_s / self.training_s
+        if most < MIN_GAIN and self.untimed_s > 0.1 * self.training_s:
+            return ""
+        if self.speedup is not None:
+            verdict = f"about {most:.1f} times as fast" if most >= MIN_GAIN else "about as fast"
+            return f"about {self.plain_s:,.1f} s, so it was {'slower' if most < MAX_LOSS else verdict}"
+        least_s = self.plain_s - self.watched_s
+        if (least := least_s / self.training_s) >= MIN_GAIN:
+            return f"at least {least_s:,.1f} s, so it was at least {least:.1f} times as fast"
+        return f"at most {self.plain_s:,.1f} s, so it was slower" if most < MAX_LOSS else ""
 
     def _name_best_remedy(self) -> str:
         between_s = self.training_s - self.native_s - self.overhead_s - self.torch_s
         between_s = self.gpu_wait_s if self.gpu_s else between_s
-        remedies = [(between_s / 2, f"faster loading and logging, which took {between_s / self.training_s:.0%}.")]
+        helps = "What would help most:"
+        loading = f"{helps} faster loading and logging, which took {between_s / self.training_s:.0%}."
+        remedies = [(between_s / 2, loading)]
         for cost in self.reasons:
             share = f"{cost.time_s / self.training_s:.0%} of the time"
             if cost.is_overhead:
-                remedies.append((cost.time_s, f"a longer training, since preparing its steps took {share}."))
+                remedy = f"{helps} a longer training, since preparing its steps took {share}."
             elif cost.advice:
-                remedies.append((cost.time_s, f"{cost.advice[0].lower()}{cost.advice[1:]} That concerns {share}."))
+                remedy = f"{helps} {cost.advice[0].lower()}{cost.advice[1:]} That concerns {share}{_locate(cost)}."
+            else:
+                remedy = f"What holds it back: PyTorch computes for {share}, since {cost.reason}{_locate(cost)}."
+            remedies.append((cost.time_s, remedy))
         time_s, remedy = max(remedies)
         if time_s < 0.1 * self.training_s:
             return "Little in the script holds it back. manyhands advise says whether other threads or workers help."
-        return f"What would help most: {remedy}"
+        return remedy
 
     def _describe_work(self, heading: str) -> list[str]:
         work_s = self.native_s + self.overhead_s + self.torch_s
@@ -172,9 +200,8 @@ class AccelerationReport:
         lines += [f"  PyTorch held up to {self.gpu_peak_B / 1e6:,.0f} MB of the GPU's memory."] * bool(self.gpu_peak_B)
         for cost in self.reasons[:SHOWN_REASONS]:
             if cost.time_s >= MIN_SHOWN_SHARE * work_s:
-                place = ", in ".join(filter(None, (_shorten(cost.place), cost.library_place)))
                 kind = "of overhead" if cost.is_overhead else "in torch"
-                lines.append(f"  {cost.time_s:,.2f} s {kind}, since {cost.reason}" + f" ({place})" * bool(place))
+                lines.append(f"  {cost.time_s:,.2f} s {kind}, since {cost.reason}{_locate(cost)}")
                 lines += [f"    {cost.advice}"] * bool(cost.advice)
         return lines
 
@@ -241,6 +268,11 @@ def _join_reasons(costs: Iterable[CostlyReason]) -> tuple[CostlyReason, ...]:
         first = joined.get(cost.reason)
         joined[cost.reason] = dataclasses.replace(first, time_s=first.time_s + cost.time_s) if first else cost
     return tuple(sorted(joined.values(), key=lambda cost: -cost.time_s))
+
+
+def _locate(cost: CostlyReason) -> str:
+    place = ", in ".join(filter(None, (_shorten(cost.place), cost.library_place)))
+    return f" ({place})" * bool(place)
 
 
 def _shorten(place: str) -> str:

@@ -127,12 +127,12 @@ class Adopter:
                     half_precision.note_use(dtype)
                 self._compiled.route_module(module)
                 self._hold(module, undo := contextlib.ExitStack(), parameters)
-                self.follower.bypass.models[id(module)] = id(model)
+                self.follower.bypass.add_module(module, model)
                 if has_appeared and is_compiled_in_place(module):  # its wrapper would keep it alive
                     continue
                 if is_whole or module is model:
                     if all(p is None or p.is_cpu for p in own_parameters(module).values()):
-                        undo.enter_context(use_native_layer(module))
+                        undo.enter_context(use_native_layer(module, on_native=self.follower.bypass.note_native_layer))
                     undo.enter_context(follow_module(self.follower, module))
                     if id(module) not in skipped and (shortcut := skip_stock_python(self.follower, module)):
                         undo.enter_context(shortcut)

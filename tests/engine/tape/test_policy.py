@@ -11,9 +11,8 @@ from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
 from manyhands import cli
-from manyhands._internal.torch_patches import list_patched
 from manyhands.engine.tape.defer import costs
-from manyhands.engine.tape.follow import bypass, step, stock_calls
+from manyhands.engine.tape.follow import step
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.policy import backoff
 from manyhands.engine.tape.policy import decisions as policy
@@ -197,71 +196,6 @@ def test_programs_that_take_turns_soon_begin_their_own_steps(period):
     with mock.patch.object(Tape, "take_over", autospec=True, side_effect=Tape.take_over) as take_over:
         assert assert_as_torch(compute, steps=6 * period).native_steps == 6 * period
     assert not take_over.called
-
-
-def test_a_known_model_ends_the_bypass_of_another(monkeypatch):
-    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.0)
-    monkeypatch.setattr(bypass, "MAX_FAILED_STEPS", 4)
-    whole, divided = nn.Linear(4, 4), TwoSmallRegions()
-    with mh.accelerate() as acceleration:
-        for model in [whole] * 5 + [divided] * 20:
-            model(torch.randn(3, 4)).sum().backward()
-        assert acceleration._follower.bypass.is_active
-        before = acceleration.report().native_steps
-        whole(torch.randn(3, 4)).sum().backward()
-    assert acceleration.report().native_steps == before + 1
-
-
-class Field(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.net = nn.Sequential(nn.Linear(4, 4), nn.Tanh())
-
-    def forward(self, x):
-        return self.net(x)
-
-
-@pytest.mark.parametrize("is_wrapped", [False, True])
-def test_small_native_evaluations_prevent_a_bypass_unless_the_calls_around_them_are_declined(monkeypatch, is_wrapped):
-    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.0)
-    monkeypatch.setattr(bypass, "MAX_FAILED_STEPS", 16)
-    monkeypatch.setattr(stock_calls, "FIRST_RECORDING", 2)
-    model, field, x = TwoSmallRegions(), Field(), torch.randn(3, 4)
-    expected = field(x).detach()
-    with mh.accelerate(nn.ModuleList([model, field])) as acceleration:
-        for _ in range(60):
-            model(x).sum().backward()
-            with torch.no_grad():
-                for _ in range(5):
-                    torch.testing.assert_close((field if is_wrapped else field.net)(x), expected)
-        assert acceleration.report().native_evaluations >= 50
-        assert acceleration._follower.bypass.is_active == is_wrapped
-
-
-def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next_model(monkeypatch):
-    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.0)
-    monkeypatch.setattr(bypass, "MAX_FAILED_STEPS", 4)
-    model = TwoSmallRegions()
-    optimizer = torch.optim.SGD(model.parameters(), 0.01)
-
-    def is_followed_after(steps):
-        for _ in range(steps):
-            model(torch.randn(3, 4)).sum().backward()
-            optimizer.step()
-        assert ("Tensor.as_subclass" in list_patched()) == (model._compiled_call_impl is not None)
-        return model._compiled_call_impl is not None
-
-    with mh.accelerate() as acceleration:
-        assert is_followed_after(2)
-        assert not is_followed_after(18)
-        assert (acceleration.report().steps, acceleration.report().native_updates) == (20, 19)
-        assert any(is_followed_after(1) for _ in range(20 * bypass.BYPASS_FACTOR))
-        assert not is_followed_after(20)
-        before, other = acceleration.report().native_steps, nn.Linear(4, 4)
-        for _ in range(3):
-            other(torch.randn(3, 4)).sum().backward()
-        assert acceleration.report().native_steps == before + 3
-    assert "Tensor.as_subclass" not in list_patched()
 
 
 @pytest.mark.wide

@@ -56,8 +56,12 @@ def use_native_layers(
         return stack.pop_all()
 
 
-def use_native_layer(layer: nn.Module, products: LargeProducts | None = None) -> contextlib.ExitStack:
-    """Do what `use_native_layers` does, for one module without its children."""
+def use_native_layer(
+    layer: nn.Module, products: LargeProducts | None = None, *, on_native: Callable[[int], None] | None = None
+) -> contextlib.ExitStack:
+    """Do what `use_native_layers` does, for one module without its children. ``on_native`` gets its `id` after each
+    call that has used a native kernel.
+    """
     if explain_missing():
         return contextlib.ExitStack()
     weights = [] if products is None or own_children(layer) else list_large_weights(layer)
@@ -65,7 +69,9 @@ def use_native_layer(layer: nn.Module, products: LargeProducts | None = None) ->
     if not is_wanted or call_override(layer) is not None:
         return contextlib.ExitStack()
     own = products._replace(weights=weights) if products and weights else None
-    return wrap_module_call(layer, functools.partial(_call_layer, weakref.ref(layer), own), in_replays=bool(own))
+    return wrap_module_call(
+        layer, functools.partial(_call_layer, weakref.ref(layer), own, on_native), in_replays=bool(own)
+    )
 
 
 def _has_operator(layer: nn.Module) -> bool:
@@ -79,7 +85,13 @@ def _runs_other_code(layer: nn.Module) -> bool:
 
 
 def _call_layer(
-    layer: Callable[[], Any], products: LargeProducts | None, call: Callable[..., Any], /, *args: Any, **kwargs: Any
+    layer: Callable[[], Any],
+    products: LargeProducts | None,
+    on_native: Callable[[int], None] | None,
+    call: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     if is_torch_tracing() or (products is None and _runs_other_code(layer())):
         return call(*args, **kwargs)
@@ -89,16 +101,20 @@ def _call_layer(
         return call(*args, **kwargs)
     finally:
         remove_function_mode(mode)
+        if mode.was_native and on_native is not None:
+            on_native(id(layer()))
 
 
 class _LayerMode(TorchFunctionMode):
     def __init__(self, products: LargeProducts | None) -> None:
         super().__init__()
         self._products = products
+        self.was_native = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         native = dispatch.choose(func, args, kwargs, self._products)
+        self.was_native |= native is not None
         return func(*args, **kwargs) if native is None else native.run()
 
 

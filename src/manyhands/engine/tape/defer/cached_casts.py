@@ -81,6 +81,11 @@ def note_reason(reason: Reason) -> None:
         held.is_touched = True
 
 
+def note_unseen_casts() -> None:
+    """Note that torch has computed calls unwatched, and may hold the casts of any weights if a block is open."""
+    held.is_touched |= bool(find_caching_block())
+
+
 def fill_cache(transcript: Transcript, values: list[Tensor]) -> None:
     """Let torch cast the weights that a program has just read under autocast, if their block is still open."""
     if not find_caching_block():

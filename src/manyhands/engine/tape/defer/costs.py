@@ -24,6 +24,10 @@ GAIN = 0.5
 LOG_S, RECORD_S = 3e-4, 7e-4
 #: What following a call takes, and each transition between a program and torch, such as a region's end or its node.
 CALL_S, TRANSITION_S = 12e-6, 200e-6
+#: What it takes to pass a call on to torch, to wrap a module's call, and to decline one that has not gained so far.
+PASS_S, WRAPPER_S, DECLINE_S = 6e-6, 10e-6, 40e-6
+#: What it takes to open and close a step that no program computes, and to lift and restore the patches.
+ROUND_S, SWITCH_S = 150e-6, 2e-3
 _PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # with the position of the left factor
 
 

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 
-from manyhands.engine.tape.defer.costs import CALL_S, GAIN, TRANSITION_S
+from manyhands.engine.tape.defer.costs import PASS_S, TRANSITION_S
 from manyhands.engine.tape.follow.step import STEP_DIFFERS_REASON, FollowedStep, Scope
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL
-from manyhands.engine.tape.policy.decisions import VARYING_CALLS
+from manyhands.engine.tape.policy.decisions import TOO_DIVIDED, VARYING_CALLS
 from manyhands.engine.tape.policy.ledger import NATIVE, RECORDING, TimeAccount
 
 #: A logged call takes about as long as this many replayed ones.
@@ -19,6 +19,8 @@ def find_account(step: FollowedStep) -> TimeAccount:
     reason = step.reason or step.cause
     if step.native_calls and not (reason or step.torch_calls or _was_logged(step)):
         return NATIVE
+    if reason == TOO_DIVIDED and step.first is not None:  # only its cause has a line that the user could change
+        reason = step.first.division or reason
     # A log alone adds little to a step of large operators.
     is_large = step.first is not None and step.first.cost.log_s < step.first.cost.eager_s
     is_log_costly = reason in (RARE, STEP_DIFFERS_REASON, VARYING_CALLS) and not is_large
@@ -46,7 +48,7 @@ def close_step(step: FollowedStep, reason: Reason, account: TimeAccount, on_reas
         step.store.grad_buffers.are_zero = False
     elif (step.first or step.reason) if step.scope is _STEP else step.scope is _CALL:
         idle_s = 0.0 if step.idle_since_s is None else step.store.statistics.read_clock() - step.idle_since_s
-        step.store.statistics.charge(step.began_s + idle_s, account, step.passed_s)
+        step.store.statistics.charge(step.began_s + idle_s, account, step.passed_s, is_watched=True)
     if step.scope is _STEP and not step.is_inherited:
         _count(step, on_reason)
     step.reason = step.reason or reason  # its mode may be handling a call
@@ -58,7 +60,7 @@ def _count(step: FollowedStep, on_reason: Callable[[Reason], object]) -> None:
     if first is not None:
         first.has_later_regions &= step.was_followed
         if not _was_logged(step) and (first.slowdown_s or _is_divided(step)):
-            store.decisions.count_divided(first, step.saved_s, step.passed_calls)
+            store.decisions.count_divided(first, step.saved_s, step.passed_calls, step.cause)
     if first or reason:
         store.early.count_step(None if step.native_calls else reason)
     if step.retaining_site is not None and reason and reason.cause not in (Cause.RARE, Cause.VARYING_CALLS):
@@ -85,9 +87,8 @@ def _is_divided(step: FollowedStep) -> bool:
     """Return whether a step is more than one program. So is one whose other calls take longer to intercept than torch
     would take for the program's.
     """
-    return bool(not step.reason and (step.cause or step.has_casts)) or GAIN * CALL_S * step.passed_calls > max(
-        step.saved_s, TRANSITION_S
-    )
+    has_regions = bool(not step.reason and (step.cause or step.has_casts))
+    return has_regions or PASS_S * step.passed_calls > max(step.saved_s, TRANSITION_S)
 
 
 def _was_logged(step: FollowedStep) -> bool:

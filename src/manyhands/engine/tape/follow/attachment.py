@@ -32,6 +32,8 @@ from manyhands.engine.tape.policy.ledger import TimeAccount
 
 #: The attribute of compiled code that runs as plain Python for as long as it is replayed.
 ROUTE_MARK = "_manyhands_route"
+#: A step that goes on for this many calls of modules is judged before its end, which may never come.
+MAX_UNJUDGED_CALLS = 1024
 
 
 def follow_module(follower: Follower, module: nn.Module) -> contextlib.ExitStack:
@@ -73,14 +75,18 @@ def _call_followed(
     *args: Any,
     **kwargs: Any,
 ) -> Any:
+    bypass = follower.bypass
+    bypass.wrapped_calls += 1
     if follower.passing_thread == get_ident():
         return call(*args, **kwargs)
     if is_any_autocast_enabled() and not held.is_in_call:
         again = functools.partial(_call_followed, follower, module, was_frozen, call, *args, **kwargs)
         return _call_under_autocast(follower, module(), again)
-    follower.bypass.note_call(id(module()))
+    bypass.note_call(id(module()))
     x = args[0] if args else None
     has_grad = torch.is_grad_enabled()
+    if follower.step is None:
+        bypass.entry = id(module()), has_grad
     if has_grad and follower.thread_id != get_ident():
         interception.end_foreign_logs((*args, *kwargs.values()))
     if (type(x) is PackedSequence and not _takes_packed(follower, module(), x)) or (
@@ -115,9 +121,11 @@ def _call_followed(
     result = call(*args, **kwargs)
     if (step := follower.step) is not None and step.reason:
         if is_idle:
-            follower.statistics.charge(began_s, TimeAccount(0.0, step.reason))
+            follower.statistics.charge(began_s, TimeAccount(0.0, step.reason), is_watched=True)
         if function_mode_count():
             remove_finished_modes()  # a mode cannot leave inside a call, and the rest of the step may have no module
+    if bypass.wrapped_calls > MAX_UNJUDGED_CALLS:
+        follower.judge_open_step()
     return result
 
 
@@ -169,6 +177,8 @@ def follow_optimizer(
         follower.settle()
         result = method(*args, **kwargs)
         follower.settle()  # a closure may have computed a loss alone
+        if follower.bypass.is_active and last_update.steps == early.steps:  # as after `torch.autograd.grad`
+            follower.bypass.count_pass()
         if finds_steps and last_update.steps == early.steps and (alive := reference()) is not None:
             trained = (p for group in alive.param_groups for p in group["params"] if p.grad is not None)
             if (parameter := next(trained, None)) is not None:

@@ -46,7 +46,9 @@ from manyhands.engine.tape.ir.switches import find_caching_block, is_casting
 from manyhands.engine.tape.match.log import find_kind_obstacle
 from manyhands.engine.tape.match.subclasses import SUBCLASS
 from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL, Backoff
+from manyhands.engine.tape.policy.decisions import TOO_DIVIDED
 from manyhands.engine.tape.policy.ledger import NATIVE, TimeAccount
+from manyhands.engine.tape.policy.look_times import LookTimes
 from manyhands.engine.tape.policy.step_extent import LATE_START
 from manyhands.engine.tape.policy.store import ProgramStore
 from manyhands.engine.tape.replay.gradients import GradientBuffers
@@ -153,6 +155,7 @@ class Follower:
         is_disturbed = self.thread_id != threading.get_ident() and (self.step is not None or self._waiting)
         self.is_stopped |= bool(is_disturbed) or not may_go_on
         self.statistics.reset()
+        self.bypass.times = LookTimes(self.statistics)
         self.store.decisions.gain_s = 0.0
         self.lock = threading.RLock()
         if self.thread_id != threading.get_ident():
@@ -189,7 +192,7 @@ class Follower:
         if self.is_in_step and (step := self.step) is not None and step.is_orphaned and step.scope is _STEP:
             self.settle()
         if self.store.policy.adapts:
-            self.bypass.end()
+            self.bypass.note_new_model()
             self.store.note_new_model()
 
     @property
@@ -347,11 +350,30 @@ class Follower:
                 self.step = None
                 del interception.followers[self.thread_id]
                 self._account = accounting.find_account(step)
-                if self._account is not NATIVE and step.scope is _STEP:
-                    self.bypass.consider(step)
+                counted_reason = step.reason or step.cause
+                self.bypass.add_step(step, is_inner=any(self._waiting))
                 accounting.close_step(step, reason, self._account, self._on_reason)
                 if function_mode_count() or dispatch_mode_count():
                     remove_finished_modes()
+                if self.bypass.look is not None:
+                    self._end_round(counted_reason, self._account.reason, is_step=True)
+
+    def _end_round(self, reason: Reason | None, cause: Reason | None, *, is_step: bool) -> None:
+        """Let the bypass judge a step or a call, unless that is a part of another."""
+        if self.step is None and not self._waiting and self.bypass.judge(reason, cause, is_step=is_step):
+            self.bypass.begin()
+
+    def judge_open_step(self) -> None:
+        """Between two regions of this thread's step, let the bypass judge what that has done so far."""
+        with self.lock:
+            step = self.step
+            if step is None or step.scope is not _STEP or self._waiting or not self.is_between_regions():
+                return
+            calls = self.bypass.wrapped_calls
+            self.bypass.add_step(step)
+            if self.bypass.judge(step.reason or step.cause, None, is_step=False, calls=calls):
+                self.leave_to_torch(TOO_DIVIDED)
+                self.bypass.begin()
 
     # -- calls that are followed on their own ----------------------------------------------------------------------
 
@@ -441,9 +463,11 @@ class Follower:
             try:
                 return call(*args, **kwargs)
             finally:
-                statistics.charge(began_s, TimeAccount(0.0, backoff.reason))
                 self.passing_thread = 0
                 replaying_threads.discard(thread_id)
+                self.bypass.add_declined_call()
+                statistics.charge(began_s, TimeAccount(0.0, backoff.reason), is_watched=True)
+                self._end_round(backoff.reason, None, is_step=False)
         pause = self._pause(None)  # the contexts `suspend` and `follow_alone` would take as long as a small call
         try:
             if not pause.is_free:
@@ -458,6 +482,7 @@ class Follower:
                 self._end_alone(step)
         finally:
             self._resume(pause, None)
+        reason = step.cause
         if step.native_calls:
             # A region with gradients may have a provisional program, and no step is there to be judged as a whole.
             if (
@@ -478,6 +503,7 @@ class Follower:
             if reason != RARE and step.saved_s <= 2 * TRANSITION_S + step.passed_calls * CALL_S:
                 backoff.fail(reason)
             statistics.torch_evaluations[reason] += is_evaluation
+        self._end_round(reason, None, is_step=False)
         return result
 
     # -- backward --------------------------------------------------------------------------------------------------

@@ -115,6 +115,9 @@ class FollowedStep(interception.StepMode):
     product_weight = 0
     #: The time of the calls that were passed on to torch.
     passed_s = 0.0
+    #: What the bypass has counted of its calls in torch, and of its savings.
+    judged_calls = 0
+    judged_s = 0.0
     #: When it has turned out to have no backward pass. It may stay open for long, so only modules' calls count then.
     idle_since_s: float | None = None
     #: The input of the model's call that has begun the step, if it is so large that arithmetic on it should be native.
@@ -231,17 +234,12 @@ class FollowedStep(interception.StepMode):
         return is_allowed and self.is_native and not read_autocast() and self.has_result(data)
 
     @property
-    def is_unprofitable(self) -> bool:
-        """Whether torch computes it, and its layers are too small for native kernels of their own."""
+    def has_idle_wrappers(self) -> bool:
+        """Whether torch computes it, and its layers would get no native kernels of their own."""
         if (reason := self.reason) is None:
             return False
-        is_light = self.first is not None and self.first.is_light
-        return reason in (TOO_DIVIDED, TOO_SMALL) or reason.cause is Cause.FULL_DEVICE or is_light
-
-    @property
-    def has_idle_wrappers(self) -> bool:
-        """Whether torch computes it, and the wrappers of its layers would only cost."""
-        return self.is_unprofitable or bool(self.reason and self.first and not self.first.backend.is_native)
+        has_no_kernels = self.first is not None and (self.first.is_light or not self.first.backend.is_native)
+        return reason in (TOO_DIVIDED, TOO_SMALL) or reason.cause is Cause.FULL_DEVICE or has_no_kernels
 
     def has_result(self, x: Tensor) -> bool:
         """Return whether the open region computes a tensor."""

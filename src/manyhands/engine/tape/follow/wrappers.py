@@ -103,6 +103,11 @@ def install_frequent() -> contextlib.ExitStack:
     return _install(_list_frequent_patches())
 
 
+def install_for_idle_programs() -> contextlib.ExitStack:
+    """Patch the one of those calls that matters for as long as a program exists."""
+    return patch_torch(nn.Parameter, "data", _wrap_data_setter)
+
+
 def _install(patches: Sequence[tuple[Any, str, Patch]]) -> contextlib.ExitStack:
     with contextlib.ExitStack() as stack:
         for owner, name, patch in patches:
@@ -114,6 +119,7 @@ def _install(patches: Sequence[tuple[Any, str, Patch]]) -> contextlib.ExitStack:
 def _list_frequent_patches() -> list[tuple[Any, str, Patch]]:
     return [
         (torch.nn.functional, "handle_torch_function", _wrap_handler),
+        (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         (Tensor, "__new__", _wrap_new),
         (Tensor, "as_subclass", _wrap_cast),
         (type(Variable), "__call__", _wrap_variable),
@@ -139,7 +145,6 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
         (Tensor, "numpy", _wrap_numpy),
         (torch, "clear_autocast_cache", cached_casts.wrap_clearing),
         (torch.inference_mode, "__exit__", _wrap_inference_exit),
-        (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         (*COMPILED_CALL_ENTRY, _wrap_compiled_call),
         (Tensor, "__cuda_array_interface__", _wrap_array_interface),
         (torch.cuda.Event, "record", _wrap_stream_work),
@@ -390,6 +395,15 @@ def _get_data(parameter: Tensor) -> Any:
 def _set_data(parameter: Tensor, value: Tensor) -> None:
     _finish_reads(parameter)
     _note_touch(parameter)
+    _replace_data(parameter, value)
+
+
+def _wrap_data_setter(original: Any) -> Any:
+    is_patched = isinstance(original, property)  # for another follower, which needs all of that patch
+    return original if is_patched else property(original.__get__, _replace_data)
+
+
+def _replace_data(parameter: Tensor, value: Tensor) -> None:
     if not torch.compiler.is_compiling() and is_parameter_type(type(parameter)) and isinstance(value, Tensor):
         is_resized = value.shape != parameter.shape and value.dtype in FORMATS
         if is_resized and ParameterHooks.holds_node(parameter):

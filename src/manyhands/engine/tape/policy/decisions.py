@@ -4,14 +4,16 @@
 2. An evaluation, or an unusual step, waits until its hit count shows that a program would pay for its recording.
 3. A region must save more time than entering and leaving it costs. A step that is divided into regions must save more
    than intercepting its other calls costs. A step that is one program always keeps it.
-4. Logs and recordings are paid from a budget, to which programs add what they save. While it is empty, nothing is
-   logged. After several logs that have led to no program, the next ones come at ever longer intervals.
+4. Logs, recordings, checks and following are paid from a budget, to which programs add what they save. While it is
+   empty, nothing is logged. After several logs that have led to no program, the next ones come at ever longer
+   intervals. Where following alone loses, `follow.bypass` ends it.
 
 Each follower has its own budget, so that a training does not depend on the one before it. All times are estimates.
 """
 
 import collections
-from collections.abc import Hashable, Sequence
+import math
+from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -52,6 +54,8 @@ MAX_HITS_WITHOUT_BACKOFF = 2
 MAX_MISS_INTERVAL = 4
 #: After this many logs without a program, the interval between logs doubles with each.
 MAX_FAILED_LOGS = 8
+#: After a bypass, steps get this many logs before they back off again. The second shows whether they repeat now.
+LOGS_PER_LOOK = 2
 #: Steps are searched for a loop once this many of their logs have differed.
 MIN_LOOP_SEQUENCES = 4
 #: A step that waits for its recording counts as at least this share of a failure.
@@ -84,6 +88,8 @@ class RecordingPolicy:
         #: What programs have saved less all that was spent, and what has been added to `BUDGET_S`.
         self.gain_s = self._accrued_budget_s = self._extra_budget_s = self._step_budget_s = 0.0
         self._budgeted_step = 0
+        #: The logs of all steps and regions.
+        self.logs = 0
         #: By the hash of a transcript's keys.
         self.variations: dict[int, Variation] = {}
         #: The calls with which the rounds of loops begin, by their function, each with the rounds of a region.
@@ -115,7 +121,7 @@ class RecordingPolicy:
             return True
         is_frequent = start.hits - last <= MAX_MISS_INTERVAL and start.hits - before_last <= 2 * MAX_MISS_INTERVAL
         is_usual = start.is_training and (is_frequent or not start.replays)
-        return (is_usual or start.cost.pays_within(start.misses)) and self._has_budget()
+        return (is_usual or start.cost.pays_within(start.misses)) and self.has_budget()
 
     def _count_size(self, start: StepStartRecord) -> bool:
         """Count a miss where each size needs a program of its own; return whether this one recurs enough for that."""
@@ -153,7 +159,7 @@ class RecordingPolicy:
             self._extra_budget_s = max(
                 self._extra_budget_s, BUDGETED_RECORDINGS * (start.cost.record_s + start.cost.log_s)
             )
-        if not self._has_budget() or (variation.failure and variation.hits not in _RETRIES):
+        if not self.has_budget() or (variation.failure and variation.hits not in _RETRIES):
             return variation.failure or RARE
         return None if is_repeated or not variation.needs_constants else RARE
 
@@ -163,15 +169,31 @@ class RecordingPolicy:
             return start.recordings <= MAX_CONSTANT_PROGRAMS and self.statistics.recordings < MAX_RESUMABLE_RECORDINGS
         if start.recordings >= MAX_EARLY_RECORDINGS or sum(replay.uses <= 1 for replay in start.replays) >= MAX_UNUSED:
             return False
-        return has_code or self.takes_all or (start.cost.record_s <= MAX_CHEAP_S and self._has_budget())
+        return has_code or self.takes_all or (start.cost.record_s <= MAX_CHEAP_S and self.has_budget())
 
-    def _has_budget(self) -> bool:
-        return self.gain_s + BUDGET_S + self._accrued_budget_s + self._extra_budget_s > 0 or self.takes_all
+    @property
+    def _budget_s(self) -> float:
+        return self.gain_s + BUDGET_S + self._accrued_budget_s + self._extra_budget_s
+
+    def has_budget(self) -> bool:
+        """Return whether another log or recording may be made."""
+        return self._budget_s > 0 or self.takes_all
+
+    def pay_for_following(self, time_s: float) -> None:
+        """Take a cost from the budget, but leave no debt: the bypass bounds these costs, and a debt would keep the next
+        model from its program.
+        """
+        self.gain_s -= min(time_s, max(self._budget_s, 0.0))
+
+    def pay_for_check(self, cost: StepCost) -> None:
+        """Pay for repeating a program's calls in torch. A resumed run would have other checks, so its are free."""
+        self.gain_s -= cost.eager_s * self._policy.adapts
 
     def count_log(self, start: StepStartRecord, transcript: Transcript, *, is_typical: bool = False) -> None:
         """Pay for a log, complete or not. A part that ``is_typical``, such as a loop's round, stands for its step."""
         self.statistics.note_slow_step()
         calls = transcript.calls
+        self.logs += 1
         start.logs += 1
         start.failed_logs += 1
         if start.failed_logs > MAX_FAILED_LOGS and self._policy.adapts:
@@ -214,11 +236,13 @@ class RecordingPolicy:
             of_waiting = max(min(waste, 1) * self._policy.adapts, MIN_WAITING_WEIGHT)
             start.fail(reason, of_waiting if reason == RARE else 1)
 
-    def end_bypass(self, first: StepStartRecord, unseen_steps: int) -> None:
-        """Try steps again, after torch has computed ``unseen_steps`` without the follower."""
-        self._accrued_budget_s += unseen_steps * BUDGET_SHARE * first.cost.eager_s
-        if unseen_steps:
-            first.slowdown_s, first.skips, first.misses = 0.0, 0, 0
+    def end_bypass(self, torch_s: float, retried: Iterable[StepStartRecord]) -> None:
+        """Note that torch has computed for this time without the follower, and give some steps another try."""
+        self._accrued_budget_s += BUDGET_SHARE * torch_s
+        for start in retried:
+            start.slowdown_s, start.skips, start.misses = 0.0, 0, 0
+            start.failures = min(start.failures, MAX_FAILURES - LOGS_PER_LOOK)
+            start.failed_logs = min(start.failed_logs, MAX_FAILED_LOGS + 1 - LOGS_PER_LOOK)
 
     # -- rule 3 ----------------------------------------------------------------------------------------------------
 
@@ -240,10 +264,19 @@ class RecordingPolicy:
             start.small_sizes.clear()  # its later calls may have grown
         return None if start.replays else reason
 
-    def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int) -> None:
+    def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int, cause: Reason | None) -> None:
         """Note what the regions of a step have saved, and how many calls were intercepted only to be passed on."""
+        first.division = cause or first.division
         if not (self._policy.may_resume or self.takes_all):
             first.slowdown_s = max(first.slowdown_s + passed_calls * CALL_S - saved_s, 0.0)
+
+    @staticmethod
+    def give_up_divided(firsts: Iterable[StepStartRecord]) -> bool:
+        """Leave those of these steps to torch that following slows; return whether any of them was still followed."""
+        slowed = [first for first in firsts if 0 < first.slowdown_s <= MAX_SLOWDOWN_S]
+        for first in slowed:
+            first.slowdown_s = math.inf
+        return bool(slowed)
 
     def is_too_slow(self, first: StepStartRecord) -> bool:
         """Return whether following has slowed the steps that begin with this region enough to leave them to torch."""
@@ -311,6 +344,8 @@ class StepStartRecord(Backoff):
     small_sizes: dict[int, Reason] = field(default_factory=dict)
     #: The time that following has added to the steps that begin here, since they last gained.
     slowdown_s: float = 0.0
+    #: Why those steps were last divided.
+    division: Reason | None = None
     #: How often its first call has been made.
     hits: int = 0
     #: How many models had been trained one after the other at its last hit.

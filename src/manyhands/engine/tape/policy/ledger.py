@@ -80,6 +80,10 @@ class ReplayStatistics:
     #: The time of all steps, evaluations and updates outside the `kernel_clock`, and torch's part of it by reason.
     charged_s: float = 0.0
     torch_s: dict[Reason, float] = field(default_factory=lambda: collections.defaultdict(float))
+    #: The part of torch's time in which the engine has watched its calls, and so may have slowed them. Where a bypass
+    #: has shown by how much, that is in ``lost_s`` instead.
+    watched_s: float = 0.0
+    lost_s: float = 0.0
     #: Where each reason has first come up.
     places: dict[Reason, CodePlace] = field(default_factory=dict)
     #: What torch would have taken for each program and update, and for those that are gone.
@@ -97,8 +101,10 @@ class ReplayStatistics:
         """Return a clock that leaves out kernels and all charged time, so that nested work counts once."""
         return perf_counter() - self.charged_s - kernel_clock.total_s
 
-    def charge(self, began_s: float, account: TimeAccount, passed_s: float = 0.0) -> None:
-        """Count the time since a result of `read_clock`, of which calls that were passed on to torch took a part."""
+    def charge(self, began_s: float, account: TimeAccount, passed_s: float = 0.0, *, is_watched: bool = False) -> None:
+        """Count the time since a result of `read_clock`, of which calls that were passed on to torch took a part. If it
+        ``is_watched``, the rest of torch's share includes the engine's wrappers and modes.
+        """
         now_s = perf_counter()
         if (time_s := now_s - self.charged_s - kernel_clock.total_s - began_s) < 0.0:
             time_s = 0.0
@@ -113,7 +119,9 @@ class ReplayStatistics:
         self.last_s = now_s
         if account.reason or passed_s:
             reason, passed_s = account.reason or BESIDE_PROGRAM, min(passed_s, time_s)
-            self.torch_s[reason] += passed_s + (time_s - passed_s) * (1 - account.native_share)
+            around_s = (time_s - passed_s) * (1 - account.native_share)
+            self.torch_s[reason] += passed_s + around_s
+            self.watched_s += around_s * (is_watched and reason is not RECORDING)
             self.note_place(reason)
 
     def keep_time(self, times: TorchTime, owner: object) -> None:

@@ -422,6 +422,7 @@ class ProgramStore:
         replay.torch_time.note_size(replay.size)
         if replay.was_checked:
             self.statistics.checks += 1
+            self.decisions.pay_for_check(replay.cost)
             self.statistics.note_slow_step()
         if replay.uses > 1:
             start.succeed()

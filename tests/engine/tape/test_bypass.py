@@ -1,0 +1,313 @@
+"""The engine leaves a script that does not gain, looks again ever more rarely, and keeps what does gain."""
+
+import collections
+import copy
+import itertools
+import pickle
+import random
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import manyhands as mh
+from manyhands._internal.torch_patches import list_patched
+from manyhands.engine.tape.follow import attachment, bypass, stock_calls
+from manyhands.engine.tape.follow.single_calls import dispatch
+from manyhands.engine.tape.policy import decisions as policy
+from manyhands.engine.tape.policy import ledger, look_times
+from tests.engine.tape.programs import needs_library
+from tests.engine.tape.test_policy import TwoSmallRegions
+
+pytestmark = needs_library
+PACKAGE = str(Path(mh.__file__).parent)
+
+
+def count_own_calls(run):
+    """Return how often ``run`` calls each Python function of the package."""
+    counts = collections.Counter()
+
+    def note(frame, event, _):
+        if event == "call" and frame.f_code.co_filename.startswith(PACKAGE):
+            counts[frame.f_code.co_qualname] += 1
+
+    earlier = sys.getprofile()
+    sys.setprofile(note)
+    try:
+        run()
+    finally:
+        sys.setprofile(earlier)
+    return counts
+
+
+def list_bypassed(acceleration, run, rounds):
+    """Call ``run`` for some rounds; return for each whether it has begun in a bypass."""
+    return [(acceleration._follower.bypass.is_active, run())[0] for _ in range(rounds)]
+
+
+class Recurrence(nn.Module):
+    """Assigns ``data`` in each round of its loop, so that no step is replayed."""
+
+    def __init__(self, rounds):
+        super().__init__()
+        self.rounds = rounds
+        self.decay, self.cell = nn.Parameter(torch.ones(8)), nn.Linear(8, 8)
+
+    def forward(self, x):
+        for _ in range(self.rounds):
+            self.decay.data = self.decay.clamp(0, 15)
+            x = self.cell(x).tanh()
+        return x
+
+
+class Actor(nn.Module):
+    def __init__(self, dtype=torch.float32):
+        super().__init__()
+        self.first, self.last = nn.Linear(4, 64, dtype=dtype), nn.Linear(64, 2, dtype=dtype)
+
+    def forward(self, x):
+        return self.last(self.first(x).tanh())
+
+
+def test_a_long_step_of_small_calls_is_soon_left_with_nothing_in_its_calls():
+    model = Recurrence(200)
+
+    def take_step():
+        model(torch.ones(2, 8)).sum().backward()
+
+    with mh.accelerate() as acceleration:
+        assert list_bypassed(acceleration, take_step, 12).count(False) <= 8
+        assert count_own_calls(lambda: model(torch.ones(2, 8))) == {"_WrappedCall.__get__": 1, "Bypass._notice_call": 1}
+    report = acceleration.report()
+    assert (report.steps, report.native_steps) == (12, 0)
+    costliest = report.reasons[0]
+    assert costliest.reason == "the step sets an attribute of a tensor"
+    assert costliest.place == f"{__file__}:{Recurrence.forward.__code__.co_firstlineno + 2}"
+
+
+def test_a_cell_that_the_loop_calls_itself_is_left_too(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    cell = nn.Linear(4, 4).double()
+
+    def take_step():
+        sum(cell(x).sum() for x in torch.ones(20, 4).double()).backward()
+
+    with mh.accelerate() as acceleration:
+        assert list_bypassed(acceleration, take_step, 6) == [False] * 4 + [True] * 2
+        assert not count_own_calls(lambda: cell(torch.ones(4).double()))
+
+
+def test_a_step_that_is_partly_replayed_is_left_once_its_other_calls_cost_more():
+    model = nn.Sequential(nn.Linear(16, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 16))
+
+    def take_step():
+        y, state = model(torch.ones(32, 16)), torch.ones(16)
+        y.register_hook(lambda gradient: gradient / 2)
+        for _ in range(500):
+            state = state.sin()
+        (y - state).square().mean().backward()
+
+    with mh.accelerate() as acceleration:
+        assert list_bypassed(acceleration, take_step, 50).count(False) <= 30
+    assert acceleration.report().programs
+
+
+@pytest.mark.parametrize("has_grad", [False, True])
+def test_a_loop_that_never_calls_backward_is_left_and_looked_at_ever_more_rarely(monkeypatch, has_grad):
+    monkeypatch.setattr(bypass, "MAX_LOSS_S", 0.002)
+    monkeypatch.setattr(attachment, "MAX_UNJUDGED_CALLS", 30)
+    model, x = Actor(), torch.ones(4)
+    with mh.accelerate() as acceleration, torch.set_grad_enabled(has_grad):
+        states = list_bypassed(acceleration, lambda: model(x), 6000)
+    bypasses = [len(list(run)) for is_bypassed, run in itertools.groupby(states) if is_bypassed]
+    assert len(bypasses) >= 2
+    assert bypasses[1] > bypasses[0]
+    assert states.count(False) < 400
+
+
+def test_steps_without_a_backward_pass_are_counted_by_their_updates(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    monkeypatch.setattr(bypass, "MAX_FIRST_BYPASS", 0)
+    model = Actor(torch.float64)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+    def take_step():
+        (model.last.bias.grad,) = torch.autograd.grad(model(torch.ones(4).double()).sum(), model.last.bias)
+        optimizer.step()
+
+    with mh.accelerate(model, optimizer) as acceleration:
+        assert not all(list_bypassed(acceleration, take_step, 50)[10:])
+    assert acceleration.report().torch_steps == {"the step trains a tensor of torch.float64": 50}
+
+
+def train_irregularly_at_first():
+    torch.manual_seed(0)
+    draws = random.Random(0)
+    model = nn.Linear(4, 4)
+    with mh.accelerate() as acceleration:
+        states = []
+        for number in range(500):
+            y = model(torch.ones(3, 4))
+            for name in draws.choices(["sin", "cos", "tanh"], k=12) if number < 40 else ["sin"] * 12:
+                y = getattr(y, name)()
+            y.sum().backward()
+            states.append(acceleration._follower.bypass.is_active)
+    return states, acceleration.report().native_steps, model.weight.grad.tolist()
+
+
+def test_an_irregular_start_locks_out_no_regular_training_and_no_clock_decides_when(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 8)
+    states, native_steps, _ = expected = train_irregularly_at_first()
+    assert any(states[:40])
+    assert not any(states[300:])
+    assert native_steps >= 200
+    for module in ledger, look_times:
+        monkeypatch.setattr(module, "perf_counter", itertools.count(1.0, 7.0).__next__)
+    assert train_irregularly_at_first() == expected
+
+
+def test_a_validation_that_is_left_costs_the_training_no_step(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSS_S", 0.002)
+    model = Actor()
+    with mh.accelerate() as acceleration:
+        for _ in range(6):
+            for _ in range(30):
+                model.zero_grad()
+                model(torch.ones(8, 4)).sum().backward()
+            with torch.no_grad():
+                assert any(list_bypassed(acceleration, lambda: model(torch.ones(4)), 100))
+    assert acceleration.report().native_steps == 180
+    assert sum(acceleration.report().torch_evaluations.values()) == 600
+
+
+def test_a_training_that_is_left_keeps_its_native_validation(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 8)
+    model = Actor()
+
+    def take_step():
+        with torch.autograd.set_detect_anomaly(True):
+            model(torch.ones(8, 4)).sum().backward()
+
+    with mh.accelerate() as acceleration:
+        for _ in range(3):
+            assert list_bypassed(acceleration, take_step, 12)[-1]
+            with torch.no_grad():
+                for _ in range(5):
+                    model(torch.ones(20_000, 4))
+    assert acceleration.report().native_evaluations >= 13
+
+
+def test_a_step_that_gains_stays_native_beside_one_that_loses_more():
+    whole, divided = nn.Linear(4, 4), Recurrence(50)
+    with mh.accelerate() as acceleration:
+        for _ in range(40):
+            whole.zero_grad()
+            whole(torch.ones(3, 4)).sum().backward()
+            divided(torch.ones(2, 8)).sum().backward()
+    assert acceleration.report().native_steps == 40
+
+
+def test_a_layer_with_a_native_kernel_keeps_it_in_a_bypass(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    monkeypatch.setenv("MANYHANDS_RECORD", "never")
+    model, choices, choose = nn.ModuleList([nn.Linear(8, 8), nn.GRU(8, 16)]), [], dispatch.choose
+    monkeypatch.setattr(dispatch, "choose", lambda *args: choices.append(call := choose(*args)) or call)
+
+    def take_step():
+        choices.clear()
+        model[1](model[0](torch.ones(30, 4, 8)))[0].sum().backward()
+        assert any(choices)
+
+    with mh.accelerate(model) as acceleration:
+        assert list_bypassed(acceleration, take_step, 8)[-1]
+
+
+def test_a_bypass_leaves_no_trace_in_copies_or_after_its_end(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    model = Actor(torch.float64)
+    names = [set(vars(x)) for x in model.modules()]
+    with mh.accelerate(model) as acceleration:
+        assert list_bypassed(acceleration, lambda: model(torch.ones(4).double()).sum().backward(), 6)[-1]
+        copies = copy.deepcopy(model), pickle.loads(pickle.dumps(model))
+    for other in model, *copies:
+        assert [set(vars(x)) for x in other.modules()] == names
+
+
+def test_a_parameter_of_a_program_may_be_resized_in_a_bypass(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSS_S", 0.001)
+    model = nn.Linear(4, 2, bias=False)
+    with mh.accelerate() as acceleration:
+        for _ in range(3):
+            model(torch.ones(3, 4)).sum().backward()
+        with torch.no_grad():
+            assert list_bypassed(acceleration, lambda: model(torch.ones(4)), 60)[-1]
+        model.weight.data, model.weight.grad = torch.ones(5, 4), None
+        model(torch.ones(3, 4)).sum().backward()
+    assert torch.equal(model.weight.grad, torch.full((5, 4), 3.0))
+
+
+def test_a_known_model_ends_the_bypass_of_another(monkeypatch):
+    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.0)
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    whole, divided = nn.Linear(4, 4), TwoSmallRegions()
+    with mh.accelerate() as acceleration:
+        for model in [whole] * 5 + [divided] * 20:
+            model(torch.randn(3, 4)).sum().backward()
+        assert acceleration._follower.bypass.is_active
+        before = acceleration.report().native_steps
+        whole(torch.randn(3, 4)).sum().backward()
+    assert acceleration.report().native_steps == before + 1
+
+
+class Field(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Sequential(nn.Linear(4, 4), nn.Tanh())
+
+    def forward(self, x):
+        return self.net(x)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_small_native_evaluations_prevent_a_bypass_unless_the_calls_around_them_are_declined(monkeypatch, is_wrapped):
+    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.0)
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 16)
+    monkeypatch.setattr(stock_calls, "FIRST_RECORDING", 2)
+    model, field, x = TwoSmallRegions(), Field(), torch.randn(3, 4)
+    expected = field(x).detach()
+    with mh.accelerate(nn.ModuleList([model, field])) as acceleration:
+        for _ in range(60):
+            model(x).sum().backward()
+            with torch.no_grad():
+                for _ in range(5):
+                    torch.testing.assert_close((field if is_wrapped else field.net)(x), expected)
+        assert acceleration.report().native_evaluations >= 50
+        assert acceleration._follower.bypass.is_active == is_wrapped
+
+
+def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next_model(monkeypatch):
+    monkeypatch.setattr(policy, "MAX_SLOWDOWN_S", 0.0)
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    model = TwoSmallRegions()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+
+    def is_followed_after(steps):
+        for _ in range(steps):
+            model(torch.randn(3, 4)).sum().backward()
+            optimizer.step()
+        assert ("Tensor.as_subclass" in list_patched()) == (not acceleration._follower.bypass.is_active)
+        return not acceleration._follower.bypass.is_active
+
+    with mh.accelerate() as acceleration:
+        assert is_followed_after(2)
+        assert not is_followed_after(18)
+        assert (acceleration.report().steps, acceleration.report().native_updates) == (20, 19)
+        assert any(is_followed_after(1) for _ in range(bypass.MAX_FIRST_BYPASS))
+        assert not is_followed_after(20)
+        before, other = acceleration.report().native_steps, nn.Linear(4, 4)
+        for _ in range(3):
+            other(torch.randn(3, 4)).sum().backward()
+        assert acceleration.report().native_steps == before + 3
+    assert "Tensor.as_subclass" not in list_patched()
