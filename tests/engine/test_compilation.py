@@ -12,6 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
 from manyhands.engine.patches import compilation
+from manyhands.engine.tape.follow import bypass
 from tests.engine.tape.programs import needs_library
 
 pytestmark = [
@@ -160,6 +161,17 @@ def test_a_validation_after_replayed_steps_is_compiled_only_if_it_takes_as_long_
                 for _ in range(10 * PATIENCE):
                     model(torch.ones(3, 4))
     assert (acceleration.report().native_steps, len(graphs)) == (2 * STEPS, count)
+
+
+def test_a_model_that_the_engine_has_left_compiles_as_one_graph(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    model, seen = Model().double(), []
+    with mh.accelerate() as acceleration:
+        expected = train(model, torch.float64)
+        assert acceleration._follower.bypass.is_active
+        compiled = torch.compile(model, backend=lambda graph, _: seen.append(graph) or graph, fullgraph=True)
+        assert torch.equal(train(compiled, torch.float64), expected)
+    assert len(seen) == 1
 
 
 def test_without_a_cpp_compiler_the_code_stays_uncompiled(graphs, monkeypatch, caplog):
