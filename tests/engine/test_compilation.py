@@ -12,6 +12,7 @@ from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
 from manyhands.engine.patches import compilation
+from manyhands.engine.tape.follow import bypass
 from tests.engine.tape.programs import needs_library
 
 pytestmark = [
@@ -145,6 +146,32 @@ def test_the_helper_of_an_update_between_replayed_steps_is_not_compiled(graphs):
         for _ in range(PATIENCE * compilation.CALLS_PER_UPDATE + 1):  # the training is over
             halve(torch.ones(2))
     assert len(graphs) == 1
+
+
+@pytest.mark.parametrize(("compilation_s", "count"), [(compilation.COMPILATION_S, 0), (1e-6, 1)])
+def test_a_validation_after_replayed_steps_is_compiled_only_if_it_takes_as_long_as_that(
+    graphs, monkeypatch, compilation_s, count
+):
+    monkeypatch.setattr(compilation, "COMPILATION_S", compilation_s)
+    with mh.accelerate() as acceleration:
+        model = torch.compile(Model())
+        for _ in range(2):
+            train(model)
+            with torch.no_grad():
+                for _ in range(10 * PATIENCE):
+                    model(torch.ones(3, 4))
+    assert (acceleration.report().native_steps, len(graphs)) == (2 * STEPS, count)
+
+
+def test_a_model_that_the_engine_has_left_compiles_as_one_graph(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    model, seen = Model().double(), []
+    with mh.accelerate() as acceleration:
+        expected = train(model, torch.float64)
+        assert acceleration._follower.bypass.is_active
+        compiled = torch.compile(model, backend=lambda graph, _: seen.append(graph) or graph, fullgraph=True)
+        assert torch.equal(train(compiled, torch.float64), expected)
+    assert len(seen) == 1
 
 
 def test_without_a_cpp_compiler_the_code_stays_uncompiled(graphs, monkeypatch, caplog):
