@@ -98,7 +98,7 @@ test-shard-%: .venv/.e2e native ## one of its eight parts, as in test-shard-3
 test-measuring: .venv/.e2e native ## the tests that a busy machine could fail, one at a time
 	$(BIN)/pytest -m measures $$(grep -rl --include='test_*.py' mark.measures tests) $(ARGS)
 
-test-extra: ## sanitizers, Spark, Triton, spinning threads, other versions, installers and emulators, for hours
+test-extra: ## long searches, sanitizers, Spark, Triton, spinning threads, other versions, installers and emulators, for hours
 	@bash tests/stages.sh test-rare test-spinning test-lowest test-newest test-environments test-windows test-arm
 
 # Spark's test needs Java, too.
