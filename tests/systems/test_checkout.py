@@ -35,7 +35,9 @@ def test_the_tests_of_a_wheel_exist_and_need_no_source_of_the_native_library():
 def test_every_dependency_is_imported():
     source = "\n".join(path.read_text() for path in (lowest.ROOT / "src").rglob("*.py"))
     imported = set(re.findall(r"^ *(?:from|import) (?:torch\.utils\.)?(\w+)", source, re.MULTILINE))
-    assert {name.removesuffix("-skinny").replace("-", "_") for name in lowest.TESTS} - imported == {
+    assert {
+        name.removesuffix("-skinny").replace("pyyaml", "yaml").replace("-", "_") for name in lowest.TESTS
+    } - imported == {
         "mpich",
         "hatchling",
     }

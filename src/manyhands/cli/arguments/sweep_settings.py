@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from manyhands.errors import BadInput, UnknownName
 from manyhands.scripts.sweep.settings import SettingsGrid, SettingsTable, parse_values, read_settings, split_name
-from manyhands.scripts.sweep.space import MAX_SEARCHED_TRIALS, SAMPLERS, SearchSpace, parse_range
+from manyhands.scripts.sweep.space import MAX_SEARCHED_TRIALS, SAMPLERS, SweepSpace, parse_range
 from manyhands.scripts.sweep.summary import list_repetitions
 from manyhands.scripts.sweep.sweep import ScriptSweep
 
@@ -25,7 +25,7 @@ class SweepSettings(NamedTuple):
     """The fields of a `ScriptSweep` with these names."""
 
     grid: SettingsGrid
-    search: SearchSpace | None
+    search: SweepSpace | None
     keys: dict[str, Sequence[str]]
     mean_over: list[str]
     per: list[str]
@@ -46,7 +46,7 @@ def read_sweep_settings(options: Mapping[str, Any], words: Sequence[str]) -> Swe
     search = None
     if ranges:
         count = options.get("trials", DEFAULT_TRIALS)
-        search = SearchSpace(ranges=ranges, fixed=grid, repeated=mean_over, count=count)
+        search = SweepSpace(ranges=ranges, fixed=grid, repeated=mean_over, count=count)
     elif name := next(filter(options.__contains__, _SEARCH_OPTIONS), ""):
         raise BadInput(f"--{name.replace('_', '-')} needs --search, as in --search lr=1e-5..1e-1:log.")
     (search.outline if search else grid).check([*words, *(file for file, _ in keys.values())], keys)
@@ -66,7 +66,7 @@ def _choose_axes(options: Mapping[str, Any], names: Sequence[str]) -> tuple[list
     return [name for name in mean_over if name not in per], per
 
 
-def _complete_search(search: SearchSpace, options: Mapping[str, Any]) -> SearchSpace:
+def _complete_search(search: SweepSpace, options: Mapping[str, Any]) -> SweepSpace:
     confirmations, sampler = options.get("confirm", 0), options.get("sampler", SAMPLERS[0])
     if sampler not in SAMPLERS:
         raise UnknownName("sampler", sampler, SAMPLERS)

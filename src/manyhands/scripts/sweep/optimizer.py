@@ -12,7 +12,7 @@ from optuna.distributions import BaseDistribution, CategoricalDistribution, Floa
 from optuna.trial import TrialState
 
 from manyhands.scripts.sweep.settings import Settings
-from manyhands.scripts.sweep.space import SearchRange, SearchSpace
+from manyhands.scripts.sweep.space import SearchRange, SweepSpace
 
 #: After so many draws of values that were tried before, the space counts as exhausted. All but the first are random.
 MAX_DRAWS = 200
@@ -54,7 +54,7 @@ def _parse(span: SearchRange, text: str) -> Any:
     return value
 
 
-def draw_values(space: SearchSpace, tried: Sequence[tuple[Settings, CandidateScore]]) -> Settings | None:
+def draw_values(space: SweepSpace, tried: Sequence[tuple[Settings, CandidateScore]]) -> Settings | None:
     """Return values that no candidate of a search has had; None if none can be found."""
     distributions = {x.name: make_distribution(x) for x in space.ranges}
     seed = make_seed(space.sampler_seed, len(tried))

@@ -62,7 +62,7 @@ def parse_range(text: str) -> SearchRange:
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class SearchSpace:
+class SweepSpace:
     """Each combination of the ``fixed`` settings, apart from the ``repeated`` ones, has a search of its own."""
 
     ranges: Sequence[SearchRange]
@@ -132,7 +132,7 @@ class SearchSpace:
         return vars(self) | {"ranges": list(map(vars, self.ranges)), "fixed": self.fixed.as_list()}
 
     @classmethod
-    def from_dict(cls, values: Mapping[str, Any]) -> SearchSpace:
+    def from_dict(cls, values: Mapping[str, Any]) -> SweepSpace:
         """Return the space of `as_dict`."""
         ranges = [SearchRange(**x) for x in values["ranges"]]
         return cls(**{**values, "ranges": ranges, "fixed": SettingsGrid.from_list(values["fixed"])})

@@ -13,7 +13,7 @@ from manyhands._internal import local_imports
 from manyhands._internal.cache import hash_key
 from manyhands.launch.hosts.job import iter_path_candidates
 from manyhands.scripts.sweep.settings import Settings, SettingsGrid, fill_words, name_trial
-from manyhands.scripts.sweep.space import SearchSpace
+from manyhands.scripts.sweep.space import SweepSpace
 from manyhands.scripts.workspace.snapshot import CODE_SUFFIXES
 
 #: Those of the files among the arguments that a stored checksum covers.
@@ -33,7 +33,7 @@ class ScriptSweep:
     is_module: bool = False
     #: For a search, the trials that it has added so far.
     grid: SettingsGrid
-    search: SearchSpace | None = None
+    search: SweepSpace | None = None
     #: For each setting that lies in a configuration, its file, which may have placeholders, and its key there.
     keys: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
     #: How often ``--rerun`` has named a trial. An attempt resumes only from one that has had the same count.
@@ -125,7 +125,7 @@ class ScriptSweep:
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> ScriptSweep:
         """Return the sweep of `as_dict`."""
-        search = SearchSpace.from_dict(values["search"]) if values.get("search") else None
+        search = SweepSpace.from_dict(values["search"]) if values.get("search") else None
         return cls(**{**values, "grid": SettingsGrid.from_list(values["grid"]), "search": search})
 
 
