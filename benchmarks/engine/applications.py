@@ -28,6 +28,7 @@ from typing import Any
 from benchmarks.engine import programs
 from benchmarks.harness.reporting import ROOT, Report, describe_machine, parse_names
 from benchmarks.scripts.applications import APPLICATIONS, HELD_OUT
+from manyhands.engine.acceleration_report import MAX_WATCHED_SHARE
 
 FOLDER = ROOT / "benchmarks" / "scripts" / "applications"
 REQUIREMENTS = FOLDER / "requirements.txt"
@@ -63,7 +64,8 @@ def estimate_speedup(script: str, length: float) -> float:
         if done.returncode:
             raise RuntimeError(f"ours alone, with exit code {done.returncode}:\n{done.stderr[-3000:]}")
         report = json.loads(path.read_text(encoding="utf-8"))
-    return float(report["plain_s"] / report["training_s"])
+    unknown_s = report["watched_s"] * (report["watched_s"] > MAX_WATCHED_SHARE * report["plain_s"])
+    return float((report["plain_s"] - unknown_s) / report["training_s"])
 
 
 def describe_environment() -> dict[str, Any] | None:

@@ -129,6 +129,33 @@ def test_checkpoint_outside_the_project_returns_and_a_common_table_gets_its_row_
     assert (home / "all.csv").read_text() == "x,a\n1,1\n"
 
 
+MISUSES = {
+    "skips": "epochs = range(1, 1 if os.path.exists('model') else 6)",
+    "warms": "epochs, total = range(1, 6), int(Path('model').read_text()) if os.path.exists('model') else 0",
+    "ignores": "epochs, total = range(1, 6), 0",
+}
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("way", "options"), [("skips", ()), ("warms", ["--metric=total"]), ("ignores", ["--metric=total"])]
+)
+def test_script_that_cannot_resume_gets_the_result_of_an_unbroken_run(project, way, options):
+    project.write(f"""
+total = 0
+{MISUSES[way]}
+for epoch in epochs:
+    print("epoch", epoch, "total", total := total + 1)
+    Path("model").write_text(str(total))
+    epoch == 3 and pause()
+""")
+    interrupt(project, *options)
+    project.release()
+    project.run("1", *options)
+    assert project.read_files(1) == {"model": "5"}
+    assert len(project.list_started()) == (2 if way == "ignores" else 3)
+
+
 @given(
     st.lists(st.tuples(st.integers(0, 6), st.integers(1, 4)), min_size=1, max_size=3),
     st.sampled_from(["appends", "replaces", "new file", "prints", "prints headings"]),

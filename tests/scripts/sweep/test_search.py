@@ -13,8 +13,10 @@ import pytest
 from manyhands.cli.arguments.sweep_settings import read_sweep_settings
 from manyhands.errors import BadInput
 from manyhands.launch.supervision.processes import signal_processes
+from manyhands.scripts.sweep.folder import read_record
 from manyhands.scripts.sweep.metrics import TrialMetric
 from manyhands.scripts.sweep.optimizer import CandidateScore, TrialPruner, draw_values
+from manyhands.scripts.sweep.settings import name_trial
 from tests.scripts.sweep.project import finish
 from tests.waiting import wait_until
 
@@ -190,10 +192,9 @@ def test_search_loses_nothing_when_it_is_killed(project, kills):
         finish(command, -signal.SIGKILL)
         project.await_no_orphans()
         started = collections.Counter(name for name, _ in project.list_marks("started"))
-        finished = {
-            x.parent.name.rsplit(".", x.parts[-3] == "running")[0]: 0 for x in project.out.glob("[tr]*/*/result.json")
-        } | finished
-        finished = {name: count or started[name] for name, count in finished.items()}
+        for record in filter(None, map(read_record, project.out.glob("[tr]*/*"))):
+            if record.status == "done":
+                finished.setdefault(name := name_trial(record.settings), started[name])
     finish(project.command("sweep", *words))
     started = collections.Counter(name for name, _ in project.list_marks("started"))
     assert {name: started[name] for name in finished} == finished

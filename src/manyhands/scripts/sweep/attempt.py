@@ -16,8 +16,10 @@ from manyhands.scripts.sweep.ending import QUIET_S, Ending
 from manyhands.scripts.sweep.folder import STAMPS_FILE, TrialRecord
 from manyhands.scripts.sweep.gpus import GPU_VARIABLE
 from manyhands.scripts.sweep.inputs import CodeVersion
+from manyhands.scripts.sweep.metrics import EPOCH, parse_metrics
 from manyhands.scripts.sweep.opens import OpenWatch
-from manyhands.scripts.sweep.resuming import AttemptRestorer, iter_new_folders, read_resumable
+from manyhands.scripts.sweep.readings import is_metric_file
+from manyhands.scripts.sweep.resuming import AttemptRestorer, find_false_resume, iter_new_folders, read_resumable
 from manyhands.scripts.sweep.settings import Settings, name_trial
 from manyhands.scripts.sweep.sweep import ScriptSweep
 from manyhands.scripts.sweep.trial_files import TrialFiles
@@ -45,6 +47,7 @@ class TrialAttempt:
         self._earlier = read_resumable(paused, sweep, settings, CodeVersion(sweep, files.plan.snapshot))
         self._edited = files.edit_configurations(sweep, settings)
         self._resumes = 0
+        self._restored: dict[str, int] = {}
         self.workspace = Workspace(files.plan, folder, trial=name_trial(settings))
         #: Whether the script is a Python.
         self.is_python = True
@@ -58,7 +61,8 @@ class TrialAttempt:
         workspace, earlier = self.workspace, self._earlier
         workspace.build()
         restorer = AttemptRestorer(self._paused, earlier, workspace, self._settings)
-        if earlier.seconds and restorer.restore(is_remote=self._sweep.is_remote):
+        self._restored = restorer.restore(is_remote=self._sweep.is_remote) if earlier.seconds else {}
+        if self._restored:
             self._resumes = earlier.resumes + 1
         else:
             self._earlier = dataclasses.replace(earlier, inputs={}, seconds=0.0, appended={})
@@ -113,14 +117,16 @@ class TrialAttempt:
         workspace, sweep, seconds = self.workspace, self._sweep, self._seconds
         trial_log, inputs = self._read_log()
         reason, notes = ("", []) if ending == "given up" else self._judge(ending, exit_code, denials, trial_log)
-        status: Literal["done", "stopped", "failed"] = "failed" if reason else "done"
-        status = "stopped" if ending == "given up" else status
         trial_log.keep_originals()
         notes += self._files.explain_copies(workspace, trial_log.written)
         self._files.keep_bytecode(workspace, trial_log.written)
         with contextlib.suppress(FileNotFoundError):
             (workspace.folder / CONTROL / REPORT_FILE).rename(workspace.folder / REPORT_FILE)
         self.collect()
+        if self._resumes and not reason and ending != "given up":
+            reason = self._check_resume(trial_log)
+        status: Literal["done", "stopped", "failed"] = "failed" if reason else "done"
+        status = "stopped" if ending == "given up" else status
         appended = {**trial_log.entries[audit.APPENDED], **self._earlier.appended}
         outputs = self._files.list_outputs(workspace.folder, appended, trial_log.entries[audit.REPLACED])
         if status == "done" and not sweep.is_remote:
@@ -148,6 +154,18 @@ class TrialAttempt:
             has_own_gpus=has_own_gpus,
             resumes=self._resumes,
         )
+
+    def _check_resume(self, trial_log: TrialLog) -> str:
+        read, folder = trial_log.entries[audit.READ], self.workspace.folder
+        states = {path: x for path, x in self._restored.items() if path in read and not is_metric_file(path)}
+        has_read = any(abs(read[path] - x) < 1000 for path, x in states.items())  # a copy's disk may round it
+        named = [
+            dataclasses.replace(x, file=x.file.replace("{trial}", self.workspace.trial))
+            for x in parse_metrics(self._sweep.metrics)
+        ]
+        courses = [x.read_course(folder, self._settings).readings for x in (*named, EPOCH)]
+        is_stated = any(x.axis for readings in courses[:-1] for x in readings)
+        return find_false_resume(courses[:-1] if is_stated else courses, self._resumes, has_read_files=has_read)
 
     def collect(self) -> None:
         """Reduce the workspace to what the script has written."""

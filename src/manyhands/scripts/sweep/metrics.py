@@ -121,6 +121,10 @@ class TrialMetric:
                 yield reading
 
 
+#: For a script that names the epoch in a line without a metric.
+EPOCH = TrialMetric("epoch", re.compile(r"""(?i)(?<!best )(?<!per )\bepoch[\s"':=\[#]*(\d+)"""))
+
+
 def parse_metrics(texts: Sequence[str]) -> list[TrialMetric]:
     """Parse the values of ``--metric``. The same key of several files is named by the whole text."""
     metrics = list(map(TrialMetric.parse, texts))

@@ -8,13 +8,13 @@ import contextlib
 import json
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from manyhands.scripts.sweep.folder import OUTPUT_FILE, PARTS, UnfinishedAttempt
 from manyhands.scripts.sweep.inputs import CodeVersion
 from manyhands.scripts.sweep.publication import describe_output
-from manyhands.scripts.sweep.readings import is_metric_file
+from manyhands.scripts.sweep.readings import MetricReading, is_metric_file
 from manyhands.scripts.sweep.settings import Settings
 from manyhands.scripts.sweep.sweep import ScriptSweep
 from manyhands.scripts.workspace.audit import FileAudit
@@ -31,6 +31,24 @@ def read_resumable(attempt: Path, sweep: ScriptSweep, settings: Settings, versio
     if note is None or (note.checksum, note.reruns) != (blank.checksum, blank.reruns):
         return blank
     return note if version.find_changed_input(note.inputs, is_remote=note.is_remote) is None else blank
+
+
+def find_false_resume(courses: Iterable[Sequence[MetricReading]], attempt: int, *, has_read_files: bool) -> str:
+    """Return why the result of a resumed ``attempt`` differs from an unbroken one's, if its readings show that.
+
+    A script may skip a training whose model exists, or begin all its epochs anew with the weights that it finds.
+    """
+    reasons = []
+    for readings in courses:
+        stated = [x for x in readings if x.axis == next((x.axis for x in readings if x.axis), None)]
+        old, new = ({x.position: x.value for x in stated if (x.attempt == attempt) == is_new} for is_new in (0, 1))
+        first = list(old)[:2]
+        is_repeated = len(first) == 2 and list(new)[:2] == first and new[first[0]] != old[first[0]]
+        if old and not new:
+            reasons.append("has skipped the rest of its training")
+        elif old:
+            reasons.append("has begun its epochs anew" * (is_repeated and has_read_files))
+    return reasons[0] if reasons and all(reasons) else ""
 
 
 def iter_new_folders(root: str, folder: str = "") -> Iterator[str]:
@@ -53,11 +71,11 @@ class AttemptRestorer:
         self._snapshot = workspace.plan.snapshot
         self._audit = FileAudit(**json.loads(workspace.describe()))
 
-    def restore(self, *, is_remote: bool) -> bool:
-        """Put the files in their places, and begin the output with the earlier one. Return whether there were any."""
+    def restore(self, *, is_remote: bool) -> dict[str, int]:
+        """Put the files in their places, and begin the output with the earlier one. Return the time of each file."""
         sources = dict(self._iter_sources(is_remote=is_remote))
         if not sources:
-            return False
+            return {}
         for path in map(os.path.abspath, self._note.folders):
             if target := self._make_room(path):
                 os.makedirs(target, exist_ok=True)
@@ -65,7 +83,7 @@ class AttemptRestorer:
             if (target := self._make_room(path)) and not os.path.isdir(target):
                 os.symlink(os.readlink(source), target) if os.path.islink(source) else copy_file(source, target)
         self._keep_part()
-        return True
+        return {path: os.lstat(source).st_mtime_ns for path, source in sources.items()}
 
     def _iter_sources(self, *, is_remote: bool) -> Iterator[tuple[str, str]]:
         """Yield the real path of each file, and where the interrupted attempt has it."""

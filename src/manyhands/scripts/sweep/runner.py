@@ -206,7 +206,7 @@ class TrialRunner:
             self._problem = f"The trial {self._describe(trial.number)} cannot be run or stored: {problem}"
         elif (record := read_record(trial.attempt)) is None:
             self._try_again(trial)
-        elif record.status == "failed" and record.exit_code and record.reason.startswith(("exited", "was ")):
+        elif record.status == "failed" and not record.reason.startswith("ran for more"):
             self._excuse(trial, record)
         if record := self._folder.settle(trial.attempt):
             self._capacity.note_peak(trial.peak_B or record.peak_memory_B or 0, is_settled=record.status == "done")
@@ -217,7 +217,7 @@ class TrialRunner:
             self._queue.note_result(record)
 
     def _excuse(self, trial: _RunningTrial, record: TrialRecord) -> None:
-        """Let a failed trial run again if the cause may be its neighbors on a GPU, or a half-written checkpoint."""
+        """Let a failed trial run again if the cause may be its neighbors on a GPU, or the files that it was given."""
         sharers = self._capacity.limit if record.has_own_gpus else trial.sharers
         if self._sharing and sharers > 1 and gpus.has_failed_on_gpu(trial.attempt / OUTPUT_FILE):
             cause = "has failed on a shared GPU, and starts again with fewer beside it"
@@ -227,7 +227,7 @@ class TrialRunner:
             if record.has_own_gpus:
                 self._capacity.note_own_gpus()
         elif record.resumes:
-            cause = "has failed with the files of its interrupted attempt, and starts again without them"
+            cause = f"{record.reason} with the files of its interrupted attempt, and starts again without them"
             (trial.attempt / UNFINISHED_FILE).unlink(missing_ok=True)
             self._folder.forget_paused(self._sweep.name(trial.number))
         else:

@@ -1,19 +1,15 @@
 """Reads the latest metrics of an attempt that is under way, whose files still lie in its workspace."""
 
 import contextlib
-import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from manyhands.scripts.sweep.folder import OUTPUT_FILE
-from manyhands.scripts.sweep.metrics import TrialMetric
+from manyhands.scripts.sweep.metrics import EPOCH, TrialMetric
 from manyhands.scripts.sweep.readings import MetricReading, iter_lines_backward
 from manyhands.scripts.sweep.settings import Settings
 from manyhands.scripts.workspace.written import FILES
-
-#: For a script that names the epoch in a line without a metric.
-_EPOCH = TrialMetric("epoch", re.compile(r"""(?i)(?<!best )(?<!per )\bepoch[\s"':=\[#]*(\d+)"""))
 
 
 class LiveTrial(NamedTuple):
@@ -56,7 +52,7 @@ class AttemptTail:
                 self._readings[metric] = metric.read(self._attempt, self._settings) or self._readings.get(metric)
         found = [self._readings.get(metric) for metric in self._metrics]
         places = [(x.axis, x.position) for x in found if x and x.axis]
-        places += [("epoch", heading.value)] if (heading := self._readings.get(_EPOCH)) else []
+        places += [("epoch", heading.value)] if (heading := self._readings.get(EPOCH)) else []
         axis, position = min(places, key=lambda place: place[0] != "epoch") if places else ("", None)
         values = {metric.name: own.value if own else None for metric, own in zip(self._metrics, found, strict=True)}
         return LiveTrial(
@@ -64,7 +60,7 @@ class AttemptTail:
         )
 
     def _read_output(self, size_B: int) -> None:
-        wanted = {x: x.pattern for x in (*self._metrics, _EPOCH) if x.pattern}
+        wanted = {x: x.pattern for x in (*self._metrics, EPOCH) if x.pattern}
         unread_B, self._size_B = size_B - self._size_B, size_B
         for number, line in enumerate(iter_lines_backward(self._attempt / OUTPUT_FILE) if unread_B else ()):
             self._last_line = self._last_line if number else line.strip()
