@@ -13,7 +13,6 @@ from pathlib import Path
 
 from manyhands.scripts.sweep.folder import OUTPUT_FILE, PARTS, UnfinishedAttempt
 from manyhands.scripts.sweep.inputs import CodeVersion
-from manyhands.scripts.sweep.publication import describe_output
 from manyhands.scripts.sweep.readings import MetricReading, is_metric_file
 from manyhands.scripts.sweep.settings import Settings
 from manyhands.scripts.sweep.sweep import ScriptSweep
@@ -94,16 +93,17 @@ class AttemptRestorer:
             yield self._snapshot.links.get(path, path), inside + name
         # Such files are published, and a host decides nothing about where files go on this machine.
         for path in iter_files(outside) if is_remote or not self._note.is_remote else ():
-            if not self._is_common_table(outside + path, path):
+            if not self._may_be_common_table(path):
                 yield path, outside + path
 
-    def _is_common_table(self, source: str, path: str) -> bool:
-        """Return whether other trials may add to a file too. Only the rows of the last attempt are published there."""
+    def _may_be_common_table(self, path: str) -> bool:
+        """Return whether others may add to a file too. A copy of it would be stale, and would repeat its rows."""
         new = path.removeprefix(find_existing(os.path.dirname(path)))
         is_named = self._workspace.trial in path or all(value in new for value in self._settings.values())
         if is_named or is_within_any(path, self._snapshot.roots):
             return False
-        return not describe_output(source, path, appended_at=self._note.appended.get(path), is_replaced=False).checksum
+        is_users = os.path.lexists(path) and path not in self._workspace.plan.masked
+        return is_users or path in self._note.appended or path.endswith((".csv", ".tsv", ".jsonl"))
 
     def _make_room(self, path: str) -> str:
         """Return the free place of a real path in the view; nothing if a write there would leave the view."""
