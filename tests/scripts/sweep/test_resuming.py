@@ -156,6 +156,21 @@ for epoch in epochs:
     assert len(project.list_started()) == (2 if way == "ignores" else 3)
 
 
+@pytest.mark.wide
+def test_trial_that_is_interrupted_after_its_last_epoch_trains_no_more(project):
+    project.write("""
+for epoch in range(1, 1 if os.path.exists("model") else 6):
+    print("epoch", epoch)
+Path("model").touch()
+X == "1" and pause()
+""")
+    project.run("2")
+    interrupt(project)
+    project.release()
+    project.run("1")
+    assert project.list_started() == list("112")
+
+
 @given(
     st.lists(st.tuples(st.integers(0, 6), st.integers(1, 4)), min_size=1, max_size=3),
     st.sampled_from(["appends", "replaces", "new file", "prints", "prints headings"]),

@@ -13,7 +13,7 @@ from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands._internal.host.identity import get_host_name
 from manyhands.launch.supervision.signals import SCRIPT_GRACE_S
 from manyhands.scripts.sweep.ending import QUIET_S, Ending
-from manyhands.scripts.sweep.folder import STAMPS_FILE, TrialRecord
+from manyhands.scripts.sweep.folder import STAMPS_FILE, SweepFolder, TrialRecord, read_record
 from manyhands.scripts.sweep.gpus import GPU_VARIABLE
 from manyhands.scripts.sweep.inputs import CodeVersion
 from manyhands.scripts.sweep.metrics import EPOCH, parse_metrics
@@ -25,6 +25,7 @@ from manyhands.scripts.sweep.sweep import ScriptSweep
 from manyhands.scripts.sweep.trial_files import TrialFiles
 from manyhands.scripts.sweep.trial_log import TrialLog
 from manyhands.scripts.workspace import audit
+from manyhands.scripts.workspace.paths import iter_entries
 from manyhands.scripts.workspace.plan import LOG_FILE, Workspace
 from manyhands.scripts.workspace.written import CONTROL, collect_files, iter_written, read_stamp
 
@@ -35,20 +36,21 @@ MIN_NOTE_PAUSE_S, MAX_NOTE_PAUSE_S, NOTE_LOAD = 1.0, 60.0, 0.01
 
 
 class TrialAttempt:
-    """It builds a workspace in ``folder``, with the files of the attempt at ``paused`` if the trial can resume."""
+    """It builds a workspace at ``path`` in the sweep's ``folder``, with the files of an interrupted attempt if any."""
 
     def __init__(
-        self, sweep: ScriptSweep, settings: Settings, files: TrialFiles, *, folder: Path, paused: Path
+        self, sweep: ScriptSweep, settings: Settings, files: TrialFiles, *, folder: SweepFolder, path: Path
     ) -> None:
         self._sweep = sweep
         self._settings = settings
         self._files = files
-        self._paused = paused
-        self._earlier = read_resumable(paused, sweep, settings, CodeVersion(sweep, files.plan.snapshot))
+        self._folder = folder
+        self._paused = folder.paused / name_trial(settings)
+        self._earlier = read_resumable(self._paused, sweep, settings, CodeVersion(sweep, files.plan.snapshot))
         self._edited = files.edit_configurations(sweep, settings)
         self._resumes = 0
         self._restored: dict[str, int] = {}
-        self.workspace = Workspace(files.plan, folder, trial=name_trial(settings))
+        self.workspace = Workspace(files.plan, path, trial=name_trial(settings))
         #: Whether the script is a Python.
         self.is_python = True
         self.opens = OpenWatch([])
@@ -159,12 +161,15 @@ class TrialAttempt:
         read, folder = trial_log.entries[audit.READ], self.workspace.folder
         states = {path: x for path, x in self._restored.items() if path in read and not is_metric_file(path)}
         has_read = any(abs(read[path] - x) < 1000 for path, x in states.items())  # a copy's disk may round it
-        named = [
-            dataclasses.replace(x, file=x.file.replace("{trial}", self.workspace.trial))
-            for x in parse_metrics(self._sweep.metrics)
+        metrics = [*parse_metrics(self._sweep.metrics), EPOCH]
+        named = (dataclasses.replace(x, file=x.file.replace("{trial}", self.workspace.trial)) for x in metrics)
+        own = [x.read_course(folder, self._settings).readings for x in named]
+        others = ((Path(x), read_record(Path(x))) for x in iter_entries(str(self._folder.trials)))
+        done = next(((trial, x.settings) for trial, x in others if x and x.status == "done"), None)
+        courses = [
+            (readings, x.read_course(*done).readings if done else []) for readings, x in zip(own, metrics, strict=True)
         ]
-        courses = [x.read_course(folder, self._settings).readings for x in (*named, EPOCH)]
-        is_stated = any(x.axis for readings in courses[:-1] for x in readings)
+        is_stated = any(x.axis for readings in own[:-1] for x in readings)
         return find_false_resume(courses[:-1] if is_stated else courses, self._resumes, has_read_files=has_read)
 
     def collect(self) -> None:

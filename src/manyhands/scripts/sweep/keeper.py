@@ -50,7 +50,7 @@ class TrialKeeper:
         frozen = {x: file.content for x in sweep.code if (file := snapshot.files.get(os.path.realpath(x)))}
         code = frozen | read_code(x for x in sweep.code if x not in frozen)
         self._sweep = dataclasses.replace(sweep, checksum=hash_code(code))
-        self._paused = folder.paused
+        self._folder = folder
         self._files = TrialFiles(sweep, folder, snapshot)
         self._watched = choose_watched(self._files.plan, sweep.shared)
         for warning in self._files.list_warnings():
@@ -87,8 +87,7 @@ class TrialKeeper:
 
     def _keep(self, number: int, folder: Path, slot: TrialSlot, runner: socket.socket) -> None:
         watch, sweep = ScriptWatch(runner), self._sweep
-        paused = self._paused / sweep.name(number)
-        attempt = TrialAttempt(sweep, sweep.grid[number], self._files, folder=folder, paused=paused)
+        attempt = TrialAttempt(sweep, sweep.grid[number], self._files, folder=self._folder, path=folder)
         with contextlib.closing(attempt.workspace):
             attempt.build(self._watched)
             output = TrialOutput(folder)

@@ -32,19 +32,23 @@ def read_resumable(attempt: Path, sweep: ScriptSweep, settings: Settings, versio
     return note if version.find_changed_input(note.inputs, is_remote=note.is_remote) is None else blank
 
 
-def find_false_resume(courses: Iterable[Sequence[MetricReading]], attempt: int, *, has_read_files: bool) -> str:
+def find_false_resume(
+    courses: Iterable[tuple[Sequence[MetricReading], Sequence[MetricReading]]], attempt: int, *, has_read_files: bool
+) -> str:
     """Return why the result of a resumed ``attempt`` differs from an unbroken one's, if its readings show that.
 
-    A script may skip a training whose model exists, or begin all its epochs anew with the weights that it finds.
+    A script may skip a training whose model exists, or begin all its epochs anew with the weights that it finds. Each
+    course comes with that of another trial that is done, if there is one, which shows where a training ends.
     """
     reasons = []
-    for readings in courses:
+    for readings, whole in courses:
         stated = [x for x in readings if x.axis == next((x.axis for x in readings if x.axis), None)]
         old, new = ({x.position: x.value for x in stated if (x.attempt == attempt) == is_new} for is_new in (0, 1))
         first = list(old)[:2]
         is_repeated = len(first) == 2 and list(new)[:2] == first and new[first[0]] != old[first[0]]
         if old and not new:
-            reasons.append("has skipped the rest of its training")
+            is_whole = list(old)[-1:] == [x.position for x in whole if x.axis == stated[0].axis][-1:]
+            reasons.append("has skipped the rest of its training" * (not is_whole))
         elif old:
             reasons.append("has begun its epochs anew" * (is_repeated and has_read_files))
     return reasons[0] if reasons and all(reasons) else ""
