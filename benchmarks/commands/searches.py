@@ -112,7 +112,10 @@ def time_optuna(program: SearchedProgram, goal: float, seed: int) -> tuple[float
             study.sampler = optuna.samplers.TPESampler(seed=make_seed(seed, len(study.trials)))
             trial = study.ask({x.name: make_distribution(x) for x in ranges})
 
+        began, starts_s = time.perf_counter(), list[float]()
+
         def should_stop(losses: list[float]) -> bool:
+            starts_s[:] = starts_s or [time.perf_counter() - began] * bool(losses)
             with lock:
                 return bool(reached) or any(x.judge(str(trial.number), losses) for x in pruners)
 
@@ -124,7 +127,9 @@ def time_optuna(program: SearchedProgram, goal: float, seed: int) -> tuple[float
                 study.tell(trial, state=optuna.trial.TrialState.PRUNED)
                 return
             study.tell(trial, losses[-1])
-            pruners[:] = pruners or [TrialPruner(len(losses))]
+            pruners[:] = pruners or [
+                TrialPruner(len(losses), start_s=sum(starts_s), total_s=time.perf_counter() - began)
+            ]
             pruners[0].judge(str(trial.number), losses)
             reached.extend([time.perf_counter()] * (losses[-1] <= goal))
 
@@ -162,6 +167,7 @@ def time_sweep(program: SearchedProgram, goal: float, seed: int) -> tuple[float,
 def measure(program: SearchedProgram) -> dict[str, float]:
     """Return the figures of one program. The two searches take turns, and their times are means over the seeds."""
     figures = time_grid(program)
+    print(figures, flush=True)
     goal, rivals = figures["loss"] + figures["deviation"], {"optuna": time_optuna, "ours": time_sweep}
     runs: dict[str, list[tuple[float, bool]]] = {name: [] for name in rivals}
     for seed in SEARCH_SEEDS:

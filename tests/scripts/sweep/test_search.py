@@ -64,13 +64,22 @@ def test_tpe_gathers_at_the_minimum_and_leaves_values_that_fail():
 
 
 def test_only_a_trial_that_is_behind_is_stopped_and_never_near_its_end():
-    pruner = TrialPruner(16)
+    pruner = TrialPruner(16, start_s=1, total_s=100)
     pruner.judge("first", [1.0] * 16)
     assert not pruner.judge("starting", [])
     assert not any(pruner.judge("better", [0.5] * count) for count in range(1, 17))
     assert pruner.judge("worse", [2.0])
     assert [pruner.judge("stalling", [0.1] + [0.9] * count) for count in range(3)] == [False, False, True]
     assert not pruner.judge("nearly done", [2.0] * 13)
+    assert not pruner.judge("behind, but better than any whole one", [0.45])
+
+
+@pytest.mark.parametrize(("start_s", "first"), [(1, 1), (20, 4), (50, None)])
+def test_trial_is_not_judged_before_it_has_trained_as_long_as_it_took_to_start(start_s, first):
+    pruner = TrialPruner(16, start_s=start_s, total_s=100)
+    pruner.judge("first", [1.0] * 16)
+    assert next((count for count in range(1, 17) if pruner.judge("worse", [2.0] * count)), None) == first
+    assert pruner.can_stop == (first is not None)
 
 
 @pytest.mark.parametrize(
@@ -129,6 +138,9 @@ def test_trial_that_falls_behind_is_stopped_and_stays_so(project, metric):
     Path("../logs").mkdir()
     Path("../logs/loss.csv").write_text("epoch,loss\n" + "".join(f"{n},0\n" for n in range(1, 9)))
     Path("logs").symlink_to("../logs")
+    program = "from manyhands.scripts.sweep import search as s; p = s.TrialPruner"
+    program += "; s.TrialPruner = lambda length, **_: p(length, start_s=0, total_s=1); from manyhands import cli"
+    project.prefix = lambda words: [words[0], "-c", f"{program}; raise SystemExit(cli.main())", *words[3:]]
     project.write("""
 is_first = len(list(CONTROL.glob("started *"))) == 1
 for epoch in range(1, 9):

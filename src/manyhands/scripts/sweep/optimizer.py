@@ -18,7 +18,7 @@ from manyhands.scripts.sweep.space import SearchRange, SweepSpace
 MAX_DRAWS = 200
 #: One in so many trials passes each rung of successive halving.
 REDUCTION = 3
-#: The first rung lies at this part of a training, and none lies beyond the second.
+#: No rung lies before the first of these parts of a training, or beyond the second.
 FIRST_RUNG, LAST_RUNG = 1 / 16, 3 / 4
 
 optuna.logging.set_verbosity(optuna.logging.WARNING)
@@ -85,17 +85,29 @@ def _describe(score: CandidateScore) -> Mapping[str, Any]:
 
 
 class TrialPruner:
-    """Asynchronous successive halving (Li et al. 2020, arXiv:1810.05934) for curves of ``length`` values."""
+    """Asynchronous successive halving (Li et al. 2020, arXiv:1810.05934) for curves of ``length`` values.
 
-    def __init__(self, length: int) -> None:
+    A trial takes ``start_s`` until its first value, and ``total_s`` in all. An early verdict is often wrong, and saves
+    little beside a slow start, so no trial is judged before it has trained for as long as its start has taken.
+    """
+
+    def __init__(self, length: int, *, start_s: float, total_s: float) -> None:
+        first = math.ceil(length * max(FIRST_RUNG, start_s / max(total_s - start_s, start_s, 1e-9)))
         self._last = LAST_RUNG * length
-        pruner = optuna.pruners.SuccessiveHalvingPruner(math.ceil(FIRST_RUNG * length), REDUCTION)
+        self._rungs = [first * REDUCTION**n for n in range(3)]
+        self._length = length
+        self._best = math.inf
+        pruner = optuna.pruners.SuccessiveHalvingPruner(first, REDUCTION)
         self._study = optuna.create_study(sampler=optuna.samplers.RandomSampler(), pruner=pruner)
-        self._rungs = [math.ceil(FIRST_RUNG * length) * REDUCTION**n for n in range(3)]
         self._trials: dict[str, tuple[optuna.Trial, int]] = {}
 
+    @property
+    def can_stop(self) -> bool:
+        """Whether any rung lies early enough."""
+        return self._rungs[0] <= self._last
+
     def judge(self, name: str, losses: Sequence[float]) -> bool:
-        """Take a trial's losses so far, and return whether it should stop."""
+        """Take a trial's losses so far, and return whether it should stop. One that leads all whole ones goes on."""
         trial, passed = self._trials.get(name) or (self._study.ask(), 0)
         should_stop = False
         for rung in self._rungs[passed:]:
@@ -105,4 +117,6 @@ class TrialPruner:
             should_stop = trial.should_prune()  # a trial that has got further is judged where it is
             passed += 1
         self._trials[name] = trial, passed
-        return should_stop and len(losses) <= self._last
+        if len(losses) >= self._length:
+            self._best = min(self._best, losses[-1])
+        return should_stop and len(losses) <= self._last and losses[-1] >= self._best

@@ -3,6 +3,7 @@
 import logging
 import math
 import statistics
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import accumulate
@@ -53,6 +54,10 @@ class SweepSearch:
         self._pruners: dict[tuple[str, ...], TrialPruner] = {}
         self._unjudged: dict[tuple[str, ...], dict[str, list[float]]] = defaultdict(dict)
         self._has_running_values = False
+        #: The length and the time of that trial's curve, and how long a trial takes until its first value.
+        self._wholes: dict[tuple[str, ...], tuple[int, float]] = {}
+        self._began: dict[Path, float] = {}
+        self._start_s: float | None = None
         for candidate in space.candidates:
             self._register(candidate)
         self._version = CodeVersion(sweep)
@@ -151,26 +156,35 @@ class SweepSearch:
         self._outcomes[name] = _Outcome(loss, max(len(losses), 1) * (record.status == "stopped"), is_outdated)
         is_fresh = settings.get(self._space.seed) in self._space.fresh_seeds
         if course and self._space.stops_early and not (is_outdated or is_fresh):
-            self._teach_pruner(settings, course, is_whole=record.status == "done" and loss != math.inf)
+            self._note_curve(record, course, is_whole=record.status == "done" and loss != math.inf)
 
-    def _teach_pruner(self, settings: Settings, course: MetricCourse, *, is_whole: bool) -> None:
-        key = self._get_key(settings)
-        self._unjudged[key][name_trial(settings)] = self._convert([x.value for x in course.points])
-        if key not in self._pruners and is_whole:
-            if len(course.points) < 2:
-                log.warning("trials report %s only once, so none can be stopped early", self._metric.name)
-                return
-            self._pruners[key] = TrialPruner(len(course.points))
+    def _note_curve(self, record: TrialRecord, course: MetricCourse, *, is_whole: bool) -> None:
+        key = self._get_key(record.settings)
+        self._unjudged[key][name_trial(record.settings)] = self._convert([x.value for x in course.points])
+        if is_whole and len(course.points) < 2:
+            log.warning("trials report %s only once, so none can be stopped early", self._metric.name)
+        elif is_whole:
+            self._wholes.setdefault(key, (len(course.points), record.seconds or 0.0))
             self._has_running_values = len(course.readings) >= 2 * len(course.points)
-        while key in self._pruners and self._unjudged[key]:
-            self._pruners[key].judge(*self._unjudged[key].popitem())
 
     def should_stop(self, settings: Settings, attempt: Path) -> bool:
         """Return whether a running trial has fallen so far behind that it should end now."""
-        pruner = self._pruners.get(self._get_key(settings))
-        if pruner is None:
+        key = self._get_key(settings)
+        if not self._space.stops_early or (self._start_s is not None and key not in self._wholes):
             return False
+        began = self._began.setdefault(attempt, time.monotonic())
         points = self._metric.read_course(attempt, settings).points
+        if points and self._start_s is None and not (self._folder.paused / name_trial(settings)).exists():
+            self._start_s = time.monotonic() - began
+        if self._start_s is None or key not in self._wholes:
+            return False
+        if (pruner := self._pruners.get(key)) is None:
+            length, total_s = self._wholes[key]
+            pruner = self._pruners[key] = TrialPruner(length, start_s=self._start_s, total_s=total_s)
+            if not pruner.can_stop:
+                log.warning("trials spend most of their time before their first value, so none is stopped early")
+        while self._unjudged[key]:
+            pruner.judge(*self._unjudged[key].popitem())
         # Where an epoch has many values, as in a progress bar, only the next epoch shows that the last is final.
         final = points[:-1] if self._has_running_values else points
         return pruner.judge(name_trial(settings), self._convert([x.value for x in final]))
