@@ -94,7 +94,7 @@ class TrialPruner:
     def __init__(self, length: int, *, start_s: float, total_s: float) -> None:
         first = math.ceil(length * max(FIRST_RUNG, start_s / max(total_s - start_s, start_s, 1e-9)))
         self._last = LAST_RUNG * length
-        self._rungs = [first * REDUCTION**n for n in range(3)]
+        self._rungs: list[int] = [first * REDUCTION**n for n in range(3)]
         self._length = length
         self._best = math.inf
         pruner = optuna.pruners.SuccessiveHalvingPruner(first, REDUCTION)
