@@ -11,6 +11,7 @@ from markdown_it import MarkdownIt
 from manyhands._internal.reports.formatting import choose_column_format
 from manyhands._internal.reports.terminal import format_blocks
 from manyhands.scripts.sweep.folder import TrialRecord
+from manyhands.scripts.sweep.paper_table import store_tables
 from manyhands.scripts.sweep.report import SweepReport
 from manyhands.scripts.sweep.results import SweepResults, TrialRow
 from manyhands.scripts.sweep.settings import SettingsGrid
@@ -149,3 +150,13 @@ def test_seeds_alone_give_their_mean_and_no_winner(tmp_path, per, row):
 )
 def test_column_has_one_format(values, texts):
     assert list(map(choose_column_format(values), values)) == texts
+
+
+def test_tables_that_the_user_has_written_or_edited_stay(tmp_path):
+    (tmp_path / "table.csv").write_text("mine")
+    assert store_tables(tmp_path, {".csv": "1", ".tex": "1", ".md": "1"}) == ["table-2.csv", "table.tex", "table.md"]
+    (tmp_path / "table.tex").write_text("edited")
+    assert store_tables(tmp_path, {".csv": "2", ".tex": "2", ".md": "2"}) == ["table-2.csv", "table-2.tex", "table.md"]
+    assert (tmp_path / "table-2.csv").read_text() == (tmp_path / "table.md").read_text() == "2"
+    store_tables(tmp_path, {})
+    assert {x.name: x.read_text() for x in tmp_path.glob("table*")} == {"table.csv": "mine", "table.tex": "edited"}

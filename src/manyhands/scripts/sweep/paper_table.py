@@ -1,8 +1,12 @@
 """The table for a paper, as Markdown, LaTeX and CSV: a row for each setting, and columns for each contest."""
 
+import contextlib
+import itertools
+import json
 import math
+import os
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +16,7 @@ from manyhands._internal.reports.formatting import MISSING_VALUE
 from manyhands._internal.reports.table import Table
 from manyhands.errors import escape_controls
 from manyhands.scripts.sweep.metrics import TrialMetric
+from manyhands.scripts.sweep.publication import hash_content
 from manyhands.scripts.sweep.ranking import RankedSetting, SweepRanking
 from manyhands.scripts.sweep.results import restore_negative
 from manyhands.scripts.sweep.settings import format_settings
@@ -19,7 +24,7 @@ from manyhands.scripts.sweep.standings import RANK_RULE, SweepContest, SweepStan
 from manyhands.scripts.sweep.summary import MetricMoments, choose_mean_format
 from manyhands.scripts.sweep.sweep import ScriptSweep
 
-_FILES = "table.md", "table.tex", "table.csv"
+_CHECKSUMS_FILE = ".manyhands-tables.json"
 #: Braces also keep a row's first sign from becoming an argument of the line break before it.
 _LATEX = str.maketrans(
     {sign: f"\\{sign}" for sign in "&%$#_{}"}
@@ -141,13 +146,10 @@ class PaperTable:
             tables.append(Table(head, body, frozenset(range(first)), () if index else remarks, metric))
         return tables
 
-    def write(self, folder: Path) -> None:
-        """Write ``table.md``, ``table.tex`` and ``table.csv``."""
+    def format_files(self) -> dict[str, str]:
+        """Return the text of each format, by its suffix."""
         rows = ([restore_negative(cell.format_plain()) for cell in row] for row in self._body)
-        texts = self._format_markdown(), self._format_latex(), format_csv(self._head, rows)
-        for name, text in zip(_FILES, texts, strict=True):
-            with files.open_atomic(folder / name) as file:
-                file.write(escape_surrogates(text))
+        return {".md": self._format_markdown(), ".tex": self._format_latex(), ".csv": format_csv(self._head, rows)}
 
     def _format_markdown(self) -> str:
         head, *body = ([cell.format_markdown() for cell in row] for row in (map(PaperCell, self._head), *self._body))
@@ -175,10 +177,28 @@ class PaperTable:
         return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])
 
 
-def remove_paper_table(folder: Path) -> None:
-    """Remove the table of an earlier command."""
-    for name in _FILES:
+def store_tables(folder: Path, texts: Mapping[str, str]) -> list[str]:
+    """Replace the tables of the last report by these, and return their names.
+
+    People edit such tables, and keep their own beside the results. Those stay, and ours takes the next free name.
+    """
+    earlier: dict[str, str] = {}
+    with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
+        earlier = dict(json.loads((folder / _CHECKSUMS_FILE).read_bytes()))
+    own = {x.name for x in folder.glob("table*") if x.is_file() and earlier.get(x.name) == hash_content(str(x))}
+    checksums = {}
+    for suffix, text in texts.items():
+        names = (f"table{f'-{n}' * (n > 1)}{suffix}" for n in itertools.count(1))
+        name = next(x for x in names if x in own or not os.path.lexists(folder / x))
+        with files.open_atomic(folder / name) as file:
+            file.write(escape_surrogates(text))
+        checksums[name] = hash_content(str(folder / name))
+    for name in own - checksums.keys():
         (folder / name).unlink(missing_ok=True)
+    if checksums != earlier:
+        with files.open_atomic(folder / _CHECKSUMS_FILE) as file:
+            json.dump(checksums, file)
+    return list(checksums)
 
 
 def _average(setting: RankedSetting, metric: str) -> MetricMoments:

@@ -18,7 +18,7 @@ from manyhands.launch.hosts.files.names import format_names
 from manyhands.scripts.sweep.folder import SweepFolder
 from manyhands.scripts.sweep.live import SweepSnapshot
 from manyhands.scripts.sweep.metrics import TrialMetric
-from manyhands.scripts.sweep.paper_table import PaperTable, remove_paper_table
+from manyhands.scripts.sweep.paper_table import PaperTable, store_tables
 from manyhands.scripts.sweep.ranking import rank_value
 from manyhands.scripts.sweep.results import SweepResults, TrialRow
 from manyhands.scripts.sweep.settings import format_settings
@@ -85,16 +85,13 @@ class SweepReport:
         # Without an objective the files keep the order of the command line, on which programs may rely.
         stored = self._summary if self._sweep.objective else self._summarize(self._compared, self._results.rows)
         self._results.write(stored if self._sweep.mean_over else None, self._standings.as_dict())
-        if self._paper_table is None:
-            remove_paper_table(self._folder.path)
-        else:
-            self._paper_table.write(self._folder.path)
+        written = store_tables(self._folder.path, self._paper_table.format_files() if self._paper_table else {})
         self.store_page(self.render_page())
         blocks: list[Element] = [*self._standings.explain(MAX_TERMINAL_ROWS), *[""] * bool(self._sweep.objective)]
         tables = [self._standings.format_ranks(MAX_TERMINAL_ROWS), *self._format_tables(MAX_TERMINAL_ROWS)]
         blocks += [x for table in tables if table for x in (table, "")]
         blocks += [self._count_trials(), *self._remarks, *self._list_findings()]
-        paper = "the paper's table.md, .tex and .csv, " * bool(self._paper_table)
+        paper = f"the paper's {', '.join(written)}, " * bool(written)
         blocks.append(
             f"{self._folder.shown} has report.html, results.csv, {paper}and each trial's output and files in trials/."
         )
