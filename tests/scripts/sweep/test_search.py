@@ -158,6 +158,23 @@ for epoch in range(1, 9):
 
 
 @pytest.mark.wide
+def test_search_in_a_file_ranks_by_the_best_epoch_and_can_be_watched(project):
+    """The last epoch has the opposite order of the best one."""
+    Path("a.json").write_text('{"n": 0, "seed": 0}')
+    project.write("""
+n = json.load(open("a.json"))["n"]
+for epoch, loss in enumerate([9, n, 20 - n]):
+    print("epoch", epoch, "loss", loss)
+""")
+    options = "--search=a.json:n=1..5", "--over=a.json:seed=1", "--minimize=loss", "--best-epoch", "--confirm=2"
+    assert "Best: n=1, with loss 1 " in finish(project.command("sweep", "--out=out", *options, "job.py", "-"))
+    settings = project.read_trials("settings")
+    assert {(x["n"], x["seed"]) for x in settings if x["seed"] != "1"} == {(n, seed) for n in "123" for seed in "23"}
+    seen = json.loads(project.command("watch", "--json", "out").communicate()[0])
+    assert (seen["state"], seen["total_trials"], seen["best"]["settings"]) == ("finished", 11, {"n": "1"})
+
+
+@pytest.mark.wide
 def test_search_ends_if_no_trial_gives_the_metric(project):
     project.write("print('error', X)")
     text, results = search(project, "--search=x=0.0..1.0", "--trials=100", "--at-once=1", status=1)

@@ -60,7 +60,7 @@ def add_options(parser: Parser) -> None:
     metric = "the last number after NAME in the output; or NAME=REGEX, FILE.json:KEY, FILE.csv:COLUMN, tensorboard:TAG"
     add_option(group, "--metric", "NAME", f"{metric}; may be repeated", action="append")
     add_option(group, "--maximize", "METRIC", "rank the settings by this metric, the highest first")
-    add_option(group, "--minimize", "METRIC", "the same with the lowest first")
+    add_option(group, "--minimize", "METRIC", "rank the settings by this metric, the lowest first")
     add_switch(group, "--best-epoch", "take all metrics where that one is best, instead of their last values")
     add_option(group, "--mean-over", "NAMES", "settings to average over (default: seed, fold, repeat)", parse_name_list)
     add_option(group, "--per", "NAMES", "name a best setting for each value of these, e.g. dataset", parse_name_list)

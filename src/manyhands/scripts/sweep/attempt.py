@@ -162,8 +162,7 @@ class TrialAttempt:
         states = {path: x for path, x in self._restored.items() if path in read and not is_metric_file(path)}
         has_read = any(abs(read[path] - x) < 1000 for path, x in states.items())  # a copy's disk may round it
         metrics = [*parse_metrics(self._sweep.metrics), EPOCH]
-        named = (dataclasses.replace(x, file=x.file.replace("{trial}", self.workspace.trial)) for x in metrics)
-        own = [x.read_course(folder, self._settings).readings for x in named]
+        own = [x.read_course(folder, self._settings).readings for x in metrics]
         others = ((Path(x), read_record(Path(x))) for x in iter_entries(str(self._folder.trials)))
         done = next(((trial, x.settings) for trial, x in others if x and x.status == "done"), None)
         courses = [

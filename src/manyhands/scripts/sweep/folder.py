@@ -29,6 +29,7 @@ from manyhands.scripts.workspace.written import CONTROL, Stamp, collect_files, r
 
 #: Later formats have only added keys.
 FORMAT = 3
+RUNNING = "running"
 RESULT_FILE, OUTPUT_FILE = "result.json", "output.log"
 #: In a trial's folder: what its tables and logs have held before it added to them.
 BEFORE = "before"
@@ -118,7 +119,7 @@ class SweepFolder:
     def __init__(self, path: str | Path) -> None:
         self.shown = Path(path)
         self.path = Path(os.path.realpath(path))
-        self.running = self.path / "running"
+        self.running = self.path / RUNNING
         self.trials = self.path / "trials"
         self.earlier = self.path / "earlier"
         self.paused = self.path / "paused"

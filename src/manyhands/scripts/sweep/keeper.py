@@ -110,9 +110,8 @@ class TrialKeeper:
             attempt.note()
             return
         is_killed = ending not in ("late", "given up") and script.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)
-        is_interrupted = (
-            ending == "stopped" or is_killed or watch.is_stopped()
-        )  # a scheduler may reach the script first
+        # A scheduler may reach the script first.
+        is_interrupted = ending == "stopped" or is_killed or watch.is_stopped()
         if is_interrupted or (script.returncode and slot.gpus):  # the runner may blame the others on its GPU
             attempt.note()
         if is_interrupted:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from manyhands.errors import BadInput
 from manyhands.scripts.sweep.curves import MetricCourse, count_readings, trace_course
-from manyhands.scripts.sweep.folder import BEFORE, OUTPUT_FILE, PARTS
+from manyhands.scripts.sweep.folder import BEFORE, OUTPUT_FILE, PARTS, RUNNING
 from manyhands.scripts.sweep.readings import (
     NUMBER,
     MetricReading,
@@ -97,10 +97,10 @@ class TrialMetric:
         if self.pattern is not None:
             yield from iter_output_readings(part / OUTPUT_FILE, self.pattern)
             return
-        # A running attempt's folder has a suffix, and its view still has the user's files.
+        # An attempt's view has the user's files until it is collected, and its name a suffix until it is settled.
         view = os.readlink(trial / FILES) if os.path.islink(trial / FILES) else ""
         originals = Path(view.removeprefix(ROOT)) if view else trial / BEFORE
-        named = self.file.replace("{trial}", trial.stem if view else trial.name)
+        named = self.file.replace("{trial}", trial.stem if trial.parent.name == RUNNING else trial.name)
         [pattern] = fill_words([named], {n: glob.escape(x) for n, x in settings.items()})
         fixed = Path(*itertools.takewhile(lambda x: not re.search(r"[*?\[]", x), Path(pattern).parts[:-1]))
         # What lies behind one of the project's links has the target's place in the view.

@@ -42,12 +42,13 @@ def find_false_resume(
     """
     reasons = []
     for readings, whole in courses:
-        stated = [x for x in readings if x.axis == next((x.axis for x in readings if x.axis), None)]
+        axis = next((x.axis for x in readings if x.axis), None)
+        stated = [x for x in readings if x.axis == axis]
         old, new = ({x.position: x.value for x in stated if (x.attempt == attempt) == is_new} for is_new in (0, 1))
         first = list(old)[:2]
         is_repeated = len(first) == 2 and list(new)[:2] == first and new[first[0]] != old[first[0]]
         if old and not new:
-            is_whole = list(old)[-1:] == [x.position for x in whole if x.axis == stated[0].axis][-1:]
+            is_whole = list(old)[-1:] == [x.position for x in whole if x.axis == axis][-1:]
             reasons.append("has skipped the rest of its training" * (not is_whole))
         elif old:
             reasons.append("has begun its epochs anew" * (is_repeated and has_read_files))

@@ -207,7 +207,7 @@ class TrialRunner:
         elif (record := read_record(trial.attempt)) is None:
             self._try_again(trial)
         elif record.status == "failed" and not record.reason.startswith("ran for more"):
-            self._excuse(trial, record)
+            self._retry_failed(trial, record)
         if record := self._folder.settle(trial.attempt):
             self._capacity.note_peak(trial.peak_B or record.peak_memory_B or 0, is_settled=record.status == "done")
             if record.has_own_gpus:
@@ -216,7 +216,7 @@ class TrialRunner:
                 self._capacity.note_gpu(has_used=record.has_used_gpu)
             self._queue.note_result(record)
 
-    def _excuse(self, trial: _RunningTrial, record: TrialRecord) -> None:
+    def _retry_failed(self, trial: _RunningTrial, record: TrialRecord) -> None:
         """Let a failed trial run again if the cause may be its neighbors on a GPU, or the files that it was given."""
         sharers = self._capacity.limit if record.has_own_gpus else trial.sharers
         if self._sharing and sharers > 1 and gpus.has_failed_on_gpu(trial.attempt / OUTPUT_FILE):

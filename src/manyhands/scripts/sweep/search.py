@@ -50,12 +50,13 @@ class SweepSearch:
         self._tried: dict[tuple[str, ...], list[tuple[Settings, list[str]]]] = {
             space.get_group(x): [] for x in space.fixed
         }
-        #: By the fixed settings, which include the seed. Each begins with the first trial that is done.
+        #: By the fixed settings, which include the seed. Each needs a trial that is done.
         self._pruners: dict[tuple[str, ...], TrialPruner] = {}
         self._unjudged: dict[tuple[str, ...], dict[str, list[float]]] = defaultdict(dict)
         self._has_running_values = False
-        #: The length and the time of that trial's curve, and how long a trial takes until its first value.
+        #: By the same key, the length of the first whole curve, and the time that it has taken.
         self._wholes: dict[tuple[str, ...], tuple[int, float]] = {}
+        #: When each attempt was first seen, and how long one has taken from then until its first value.
         self._began: dict[Path, float] = {}
         self._start_s: float | None = None
         for candidate in space.candidates:
