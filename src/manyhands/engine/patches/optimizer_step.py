@@ -64,11 +64,16 @@ from manyhands.engine.patches.update_kernel import (
 )
 from manyhands.engine.tape.backends import find_gpu
 from manyhands.engine.tape.backends.gpu import Gpu
+from manyhands.engine.tape.policy.backoff import Backoff
 from manyhands.tasks.optim.update_rules import adagrad_, has_unknown_options
 
 #: The types of options with which torch computes in double precision. Tensors and ``np.float32`` round differently.
 NUMBER_TYPES = frozenset({float, int, bool, np.float64})
 _IMMUTABLE = NUMBER_TYPES | {tuple, str, type(None)}
+#: Preparing a native update takes as long as torch's SGD takes for this many values of each parameter.
+MIN_PREPARED_VALUES = 2**14
+#: Failures that are at most this many native steps apart let an optimizer back off.
+MAX_FAILURE_INTERVAL = 2
 _get_grad = attrgetter("grad")
 
 
@@ -111,6 +116,7 @@ class NativeUpdate:
         self._gradients: TensorList | None = None
         #: The number of `native_steps` after which the next one is checked.
         self._unchecked_steps = 0
+        self._backoff, self._failed_step = Backoff() if replays else None, 0
 
     @property
     def _optimizer(self) -> Optimizer:
@@ -180,6 +186,8 @@ class NativeUpdate:
                 self.reason = "its step has been replaced"
         if self._deferral and (is_profiling() or is_intercepted() or torch.is_inference_mode_enabled()):
             self.reason = "a profiler or a mode of torch is active"
+        elif self._backoff and self._backoff.skips:
+            self._backoff.skips -= 1
         elif self._rule or self._deferral:
             return self._step_between_hooks(optimizer, *args, **kwargs)
         self.torch_steps += 1
@@ -239,8 +247,18 @@ class NativeUpdate:
             reason = str(error)
         else:
             return loss
+        self._back_off(reason)
         self._step_by_torch(reason)
         return loss
+
+    def _back_off(self, reason: str) -> None:
+        """Note an attempt that has cost more than it saved. If that keeps happening, the next ones come more rarely."""
+        if self._backoff is not None:
+            if self.native_steps > self._failed_step + MAX_FAILURE_INTERVAL:
+                self._backoff = Backoff()
+            self._backoff.fail(None)
+            self._failed_step = self.native_steps
+            self.reason = reason if self._backoff.skips else self.reason
 
     def _step_by_torch(self, reason: str, /, *args: Any, **kwargs: Any) -> Any:
         """Run torch's step without its hooks, which run around `_step`."""
@@ -273,6 +291,9 @@ class NativeUpdate:
                 FusedUpdateCall(gpu, layout, tensors) if gpu else UpdateKernelCall(rule, layout, tensors)
             )
             self._table = None
+            is_small = not gpu and sum(map(Tensor.numel, tensors)) < MIN_PREPARED_VALUES * len(tensors)
+            if type(optimizer) is torch.optim.SGD and is_small:  # torch's other steps take longer than preparing ours
+                self._back_off("other parameters have gradients in each step")
         elif self._table is None:
             self._table = w.make_table("update", ["update", "optimizer"], w.all_of(*self._iter_rows(call)))
         check = self._begin_check()
