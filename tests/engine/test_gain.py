@@ -127,7 +127,7 @@ def test_watched_steps_count_as_torchs_only_once_a_bypass_has_shown_what_they_lo
     for _ in range(look_times.MIN_PLAIN_ROUNDS):
         assert (statistics.watched_s, statistics.lost_s) == pytest.approx((15.0, 0.0))
         clock.now_s += 2.0
-        times.count_round()
+        times.count_rounds(1)
     assert (statistics.watched_s, statistics.lost_s) == pytest.approx((0.0, 5.0), abs=1e-6)
 
 

@@ -167,6 +167,8 @@ class _WrappedCall:
                 return None
             for notice in _watchers:
                 notice(module)
+            if key in _skips or CALL_OVERRIDE in vars(module):  # torch reads the slot twice, and both have to agree
+                return None
         skips = is_replaying or get_frame_compiler() is not None
         table = handlers_in_replays if skips else _handlers
         if (handlers := table.get(key)) is None:

@@ -166,6 +166,7 @@ class Acceleration:
             return AccelerationReport(
                 torch_steps={self._obstacle: 0}, obstacle=self._obstacle, translations=dict(cuda_requests.counts)
             )
+        self._follower.bypass.count_calls()
         return build_report(self._follower.store, self._began, self._ended or ClockReading.take(), self._obstacle)
 
     def profile(self) -> list[tuple[Instruction, float]]:

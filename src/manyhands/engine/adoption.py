@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.patching import add_route_shortcut, route_method, watch_module_calls
 from manyhands._internal.shortcuts import is_enabled
@@ -49,6 +50,9 @@ from manyhands.engine.tape.replay.step_policy import FASTEST
 
 #: The most modules of one class that are followed although they have no parameters but those of known ones.
 MAX_WRAPPERS = 16
+#: Adopting an optimizer takes as long as this many small updates save. Beyond `MAX_NEW_OPTIMIZERS` that have not paid
+#: for that, each has to take so many steps first.
+PAYING_UPDATES, MAX_NEW_OPTIMIZERS = 32, 8
 _open: weakref.WeakSet[Adopter] = weakref.WeakSet()
 
 
@@ -68,6 +72,9 @@ class Adopter:
         self._foreign: weakref.WeakValueDictionary[int, Optimizer] = weakref.WeakValueDictionary()
         self._parameters: set[int] = set()  # of the modules
         self._wrappers: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
+        self._optimizer_count = 0
+        #: The steps that optimizers have taken while they wait for their adoption.
+        self._waiting: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._adopting = threading.Lock()
         patches = contextlib.ExitStack()
         patches.enter_context(use_native_clipping())
@@ -112,7 +119,7 @@ class Adopter:
     def add_model(self, model: nn.Module, *, has_appeared: bool = False) -> None:
         """Follow a model, and those of its modules that are new."""
         self._has_models = True
-        waiting, count = [model], len(self._parameters)
+        waiting, count, modules = [model], len(self._parameters), len(self._releases)
         skipped: set[int] = set()  # the parts of stock modules
         with without_function_modes():
             # One wrapper is enough to report on a model that cannot gain.
@@ -139,16 +146,27 @@ class Adopter:
                         skipped.update(map(id, module.modules()))
         if len(self._parameters) > count:
             _note_owner(self.follower)
-            self.follower.note_new_model()
+            self.follower.note_new_model(max(len(self._releases) - modules, 0))
 
     def _notice_module(self, module: nn.Module) -> None:
         if id(module) in self._releases or self._is_passing_wrapper(module):
             return
-        if self._adopting.acquire(blocking=False):  # or at its next call
+        if self.follower.bypass.passes_models:
+            self.follower.bypass.pass_model(module, self._list_new_parts(module))
+        elif self._adopting.acquire(blocking=False):  # or at its next call
             try:
                 self.add_model(module, has_appeared=True)
             finally:
                 self._adopting.release()
+
+    def _list_new_parts(self, model: nn.Module) -> list[nn.Module]:
+        waiting, parts = [model], {id(model): model}
+        while waiting:
+            for child in own_children(waiting.pop()).values():
+                if child is not None and id(child) not in parts and id(child) not in self._releases:
+                    parts[id(child)] = child
+                    waiting.append(child)
+        return list(parts.values())[1:]
 
     def _is_passing_wrapper(self, module: nn.Module) -> bool:
         """Return whether a module only wraps known ones, as many of its class have. A solver makes one in each step."""
@@ -194,11 +212,18 @@ class Adopter:
         if id(optimizer) in self._foreign or any(id(optimizer) in adopter._releases for adopter in list(_open)):
             return
         is_ours = self._takes_all or not self._parameters.isdisjoint(map(id, _list_parameters(optimizer)))
-        if is_ours and can_be_wrapped(optimizer):
-            self.follower.statistics.torch_updates["an optimizer is found at its first step"] += 1
-            self.add_optimizer(optimizer)
-        else:
+        if not (is_ours and can_be_wrapped(optimizer)):
             self._foreign[id(optimizer)] = optimizer
+            return
+        statistics = self.follower.statistics
+        if self._optimizer_count >= MAX_NEW_OPTIMIZERS + statistics.native_updates // PAYING_UPDATES:
+            self._waiting[optimizer] = steps = self._waiting.get(optimizer, 0) + 1
+            if steps < PAYING_UPDATES:
+                statistics.torch_updates["the script keeps making new optimizers"] += 1
+                return
+        self._optimizer_count += 1
+        statistics.torch_updates["an optimizer is found at its first step"] += 1
+        self.add_optimizer(optimizer)
 
 
 def close_adopters(ids: set[int]) -> None:

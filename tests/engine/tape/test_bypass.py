@@ -6,6 +6,7 @@ import itertools
 import pickle
 import random
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -13,13 +14,16 @@ import torch
 from torch import nn
 
 import manyhands as mh
+from manyhands._internal.torch_compat.modules import CALL_OVERRIDE
 from manyhands._internal.torch_patches import list_patched
+from manyhands.engine import adoption
 from manyhands.engine.tape.follow import attachment, bypass, stock_calls
 from manyhands.engine.tape.follow.single_calls import dispatch
 from manyhands.engine.tape.policy import decisions as policy
 from manyhands.engine.tape.policy import ledger, look_times
 from tests.engine.tape.programs import needs_library
 from tests.engine.tape.test_policy import TwoSmallRegions
+from tests.waiting import HANG_GUARD_S
 
 pytestmark = needs_library
 PACKAGE = str(Path(mh.__file__).parent)
@@ -311,3 +315,102 @@ def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next
             other(torch.randn(3, 4)).sum().backward()
         assert acceleration.report().native_steps == before + 3
     assert "Tensor.as_subclass" not in list_patched()
+
+
+def test_a_bypass_empties_no_slot_that_another_thread_may_be_reading(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    layer, x = nn.Linear(4, 4).double(), torch.ones(4).double()
+    with mh.accelerate(layer) as acceleration, ThreadPoolExecutor(1) as pool:
+        pool.submit(torch.no_grad()(lambda: layer(x))).result(HANG_GUARD_S)
+        assert list_bypassed(acceleration, lambda: layer(x).sum().backward(), 8)[-1]
+        assert pool.submit(getattr, layer, CALL_OVERRIDE).result(HANG_GUARD_S) is not None
+
+
+def try_new_actor(has_grad=False):
+    model = Actor()
+    with torch.set_grad_enabled(has_grad):
+        for _ in range(10):
+            model(torch.ones(4))
+    return model
+
+
+@pytest.mark.parametrize("has_grad", [False, True])
+def test_models_that_keep_coming_without_a_gain_are_not_even_wrapped(monkeypatch, has_grad):
+    monkeypatch.setattr(policy, "BUDGET_S", 0.01)
+    monkeypatch.setattr(attachment, "MAX_UNJUDGED_CALLS", 30)
+    with mh.accelerate() as acceleration:
+        counts = [count_own_calls(lambda: try_new_actor(has_grad))["Adopter.add_model"] for _ in range(400)]
+        assert sum(counts) < 150
+        assert acceleration._follower.bypass.is_active
+        assert len(acceleration._follower.bypass._restore) <= 6  # it keeps nothing of those that are gone
+        model = try_new_actor(has_grad)
+    assert [set(vars(x)) for x in model.modules()] == [set(vars(x)) for x in Actor().modules()]
+
+
+def test_the_last_of_many_models_is_trained_natively(monkeypatch):
+    monkeypatch.setattr(policy, "BUDGET_S", 0.1)
+    with mh.accelerate() as acceleration:
+        for _ in range(300):
+            model = try_new_actor()
+        assert acceleration._follower.bypass.passes_models
+        for _ in range(20):
+            model(torch.ones(8, 4)).sum().backward()
+    assert acceleration.report().native_steps >= 17
+
+
+def test_a_fit_model_after_many_unfit_ones_waits_only_until_their_looks_are_paid(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
+    monkeypatch.setattr(bypass, "MAX_FIRST_BYPASS", 40)
+    with mh.accelerate() as acceleration:
+        for _ in range(30):
+            Actor(torch.float64)(torch.ones(4).double()).sum().backward()
+        assert acceleration._follower.bypass.passes_models
+        model = Actor()
+        for _ in range(100):
+            model(torch.ones(8, 4)).sum().backward()
+    assert acceleration.report().steps == 130
+    assert acceleration.report().native_steps >= 55
+
+
+def test_each_of_many_models_that_gain_is_followed_at_once():
+    with mh.accelerate() as acceleration:
+        for _ in range(3 * bypass.MAX_NEW_MODELS):
+            model = Actor()
+            for _ in range(12):
+                model(torch.ones(8, 4)).sum().backward()
+    assert not acceleration.report().torch_steps
+
+
+def test_optimizers_that_take_one_step_each_are_left_to_torch_and_a_lasting_one_is_not():
+    model = Actor()
+
+    def take_step(optimizer):
+        model(torch.ones(8, 4)).sum().backward()
+        optimizer.step()
+
+    with mh.accelerate() as acceleration:
+        for _ in range(30):
+            take_step(torch.optim.Adam(model.parameters()))
+        found = acceleration.report().torch_updates["an optimizer is found at its first step"]
+        lasting = torch.optim.Adam(model.parameters())
+        for _ in range(adoption.PAYING_UPDATES + 5):
+            take_step(lasting)
+    assert (found, acceleration.report().native_updates) == (adoption.MAX_NEW_OPTIMIZERS, 5)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_an_update_that_keeps_failing_or_changing_is_rarely_tried_and_has_torchs_bits(dtype):
+    def train():
+        draws, parameters = random.Random(0), [nn.Parameter(torch.ones(3, dtype=dtype)) for _ in range(12)]
+        optimizer = torch.optim.SGD(parameters, 0.1)
+        for number in range(200):
+            optimizer.zero_grad()
+            for parameter in draws.sample(parameters, 1 + number % 12):
+                parameter.grad = parameter.detach().sin()
+            optimizer.step()
+        return torch.cat(parameters)
+
+    expected = train()
+    with mh.accelerate():
+        assert 0 < count_own_calls(train)["NativeUpdate._update"] < 20
+        assert torch.equal(train(), expected)

@@ -102,9 +102,9 @@ class CompiledCode:
             history, follower = histories[torch.is_grad_enabled()], self._get_follower()
             if follower is None or _is_compiled(history, (args, kwargs)):
                 return compiled(*args, **kwargs)
-            progress, evaluations = _count_native(follower), follower.statistics.torch_evaluations.total()
+            progress, evaluations = _count_native(follower), _count_torch_evaluations(follower)
             result = plain(*args, **kwargs)
-            has_evaluated = follower.statistics.torch_evaluations.total() != evaluations
+            has_evaluated = _count_torch_evaluations(follower) != evaluations
             _judge_call(
                 history, follower, has_progressed=_count_native(follower) != progress, has_evaluated=has_evaluated
             )
@@ -157,6 +157,11 @@ def _weigh_evaluation(follower: Follower) -> float:
     """Return as how many misses an evaluation counts. It takes about a third of the time of a training step."""
     time_s = 0.0 if follower.newest is None else follower.newest.cost.eager_s / 3
     return min(MAX_MISSES * time_s / COMPILATION_S, 1.0)
+
+
+def _count_torch_evaluations(follower: Follower) -> int:
+    follower.bypass.count_calls()
+    return follower.statistics.torch_evaluations.total()
 
 
 def _judge_call(history: _CallHistory, follower: Follower, *, has_progressed: bool, has_evaluated: bool) -> None:

@@ -4,19 +4,31 @@ Each *round*, which is a step or a call outside any step, sets what following it
 Once the rounds since the last net gain have lost `MAX_LOSS_S`, a bypass begins. It lasts at least as many rounds as
 have passed since that gain, so the looks in between come ever more rarely. Logs, recordings and checks are paid from
 the policy's budget, and so is each look. All costs are estimates from counts, since a bypass changes how steps round.
+
+A new model gets a look at once. But if models keep coming and none gains, as in an evolutionary search, they share
+their looks, and those that appear during a bypass are not even wrapped.
 """
 
 import dataclasses
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from torch import nn
+from torch import is_grad_enabled, nn
 
 from manyhands._internal.patching import skip_wrappers
 from manyhands.engine.tape.defer import cached_casts
-from manyhands.engine.tape.defer.costs import DECLINE_S, OPERATOR_S, PASS_S, ROUND_S, SWITCH_S, TRANSITION_S, WRAPPER_S
+from manyhands.engine.tape.defer.costs import (
+    ADOPTION_S,
+    DECLINE_S,
+    OPERATOR_S,
+    PASS_S,
+    ROUND_S,
+    SWITCH_S,
+    TRANSITION_S,
+    WRAPPER_S,
+)
 from manyhands.engine.tape.follow import interception, wrappers
 from manyhands.engine.tape.follow.step import FollowedStep, Scope
 from manyhands.engine.tape.ir.reasons import Reason
@@ -37,6 +49,10 @@ MAX_BYPASS_FACTOR, MAX_FIRST_BYPASS = 8, 256
 COST_MARGIN = 3
 #: Between two backward passes, a bypass notices at most this many calls of the modules that begin rounds.
 MAX_NOTICED_CALLS = 8
+#: A bypass that counts calls does its bookkeeping for this many at once.
+BATCHED_CALLS = 64
+#: This many models in a row get a look of their own although none has gained.
+MAX_NEW_MODELS = 8
 #: The table of a stock module keeps no account. It saves the time of two layers or more.
 STOCK_GAIN_S = 2 * OPERATOR_S
 _STEP = Scope.STEP
@@ -101,17 +117,24 @@ class Bypass:
         self._modules: dict[int, weakref.ref[nn.Module]] = {}
         self._models: dict[int, int] = {}
         self._native_layers: set[int] = set()
+        #: The threads that have called any of them.
+        self._callers: set[int] = set()
         #: Since the last net gain: the models that were called, and the entries, each with whether it begins steps.
         self._called: set[int | None] = set()
         self._entries: dict[Entry, bool] = {}
         #: The steps since one has paid, those of them that have lost, and the other rounds since any has paid.
         self._steps = self._losing_steps = self._calls = 0
+        self._new_models = 0
         #: What the look before a bypass has lost. A call that ends the bypass early has to save that much.
         self._debt_s = 0.0
         self._logs = self._stock_calls = 0
         # The rest describes the active bypass.
         self._counts_steps = False
         self._length = self._left = self._noticed_calls = self._thread_id = 0
+        #: The rounds that pay for its look.
+        self._paying_length = 0
+        #: For each call that has yet to be counted, whether it is an evaluation in torch.
+        self._batch: list[bool] = []
         self._reason: Reason = TOO_DIVIDED
         self._last_look = _Look(0.0)
         self._restore: dict[int, Callable[[], None]] = {}
@@ -130,6 +153,7 @@ class Bypass:
 
     def note_call(self, module: int) -> None:
         """Note that a wrapper has seen a call of the module with this `id`."""
+        self._callers.add(threading.get_ident())
         if (model := self._models.get(module)) not in self._called:
             self._called.add(model)
             self.end()
@@ -166,7 +190,7 @@ class Bypass:
             saved_s += TRANSITION_S
         if self.look is None and not is_inner and own.cost_s + self.wrapped_calls * WRAPPER_S < saved_s:
             self._store.decisions.gain_s -= own.cost_s
-            own.cost_s, self.wrapped_calls = 0.0, 0
+            own.cost_s, self.wrapped_calls, self._new_models = 0.0, 0, 0
             return
         if first is not None:
             own.is_waiting |= (step.reason or step.cause) == RARE and not first.skips
@@ -194,7 +218,7 @@ class Bypass:
         self.wrapped_calls, self._stock_calls, self._logs = 0, stock_calls, decisions.logs
         if self.is_active:  # it has begun within this step
             if is_step:
-                self._count_round(is_step=True)
+                self._count_step()
             return False
         if decisions.takes_all:
             return False
@@ -239,7 +263,7 @@ class Bypass:
 
     def _note_gain(self, look: _Look, *, is_step: bool) -> None:
         self._store.decisions.pay_for_following(look.cost_s)
-        self.look, self._debt_s, self._calls = None, 0.0, 0
+        self.look, self._debt_s, self._calls, self._new_models = None, 0.0, 0, 0
         if is_step:
             self._steps = self._losing_steps = 0
 
@@ -256,7 +280,8 @@ class Bypass:
         rounds, past = (look.steps, self._steps) if self._counts_steps else (max(look.calls, 1), max(self._calls, 1))
         self._last_look = dataclasses.replace(look, work_s=look.work_s / rounds)
         needed = COST_MARGIN * spent_s / (BUDGET_SHARE * max(self._last_look.work_s, OPERATOR_S))
-        self._length = self._left = int(min(max(needed, past), max(MAX_BYPASS_FACTOR * past, MAX_FIRST_BYPASS)))
+        self._paying_length = int(min(needed, max(MAX_BYPASS_FACTOR * past, MAX_FIRST_BYPASS)))
+        self._length = self._left = max(self._paying_length, past)
         self._debt_s, self._noticed_calls, self._thread_id = max(look.loss_s, 0.0) + SWITCH_S, 0, threading.get_ident()
         self.look, self.is_active, self._reason = None, True, look.reason or TOO_DIVIDED
         interception.bypasses.append(weakref.WeakMethod(self.count_pass))
@@ -271,6 +296,11 @@ class Bypass:
         self._called.update(map(self._models.get, entries))
         if not self._counts_steps:  # a training is no part of this bypass
             self._entries = {entry: is_step for entry, is_step in self._entries.items() if not is_step}
+        self._callers &= {thread.ident for thread in threading.enumerate()}
+        if self._callers - {
+            self._thread_id
+        }:  # torch reads a module's slot twice, and fails if it was emptied meanwhile
+            return
         for key, reference in self._modules.copy().items():
             if self._models.get(key) in self._called and (module := reference()) is not None:
                 if key in entries:
@@ -293,9 +323,20 @@ class Bypass:
                 if key not in self._native_layers:
                     self._restore[key] = skip_wrappers(module)
         else:
-            self._store.statistics.torch_evaluations[self._reason] += not (has_grad or key in self._native_layers)
-            self._count_round(is_step=False)
+            self._batch.append(not (has_grad or key in self._native_layers))
+            if len(self._batch) >= BATCHED_CALLS:
+                self.count_calls()
+                if self._left <= 0:
+                    self.end()
         return self.is_active and key not in self._native_layers
+
+    def count_calls(self) -> None:
+        """Bring the statistics up to date with the calls that the bypass has noticed."""
+        batch, self._batch = self._batch, []
+        if batch:
+            self._store.statistics.torch_evaluations[self._reason] += sum(batch)
+            self._left -= len(batch)
+            self.times.count_rounds(len(batch))
 
     def count_pass(self) -> bool:
         """Note a backward pass during the bypass, or an update without one; return whether it is of its thread."""
@@ -303,22 +344,23 @@ class Bypass:
             return False
         self._store.statistics.torch_steps[self._reason] += 1
         self._store.early.steps += 1
-        self._count_round(is_step=True)
+        self._count_step()
         return True
 
-    def _count_round(self, *, is_step: bool) -> None:
-        if is_step and not self._counts_steps:
+    def _count_step(self) -> None:
+        if not self._counts_steps:
             self._losing_steps += 1
             return self.end()
         self._noticed_calls = 0
         self._left -= 1
-        self.times.count_round()
+        self.times.count_rounds(1)
         return self.end() if self._left <= 0 else None
 
     def end(self) -> None:
         """Follow steps again."""
         if not self.is_active:
             return
+        self.count_calls()
         self._unpatch()
         self._unpatch = weakref.finalize(self, wrappers.install_frequent().close)
         while self._restore:
@@ -332,10 +374,41 @@ class Bypass:
         self.look, self._round, self.wrapped_calls, self.is_active = None, _Round(), 0, False
         self._open_look()
 
-    def note_new_model(self) -> None:
-        """Begin a new look, since what has lost so far says nothing of another model."""
+    # -- new models ------------------------------------------------------------------------------------------------
+
+    @property
+    def passes_models(self) -> bool:
+        """Whether a model that appears now has to wait for the end of the bypass."""
+        is_unpaid = self.is_active and self._length - self._left < self._paying_length
+        return is_unpaid and self._new_models > MAX_NEW_MODELS and self._thread_id == threading.get_ident()
+
+    def pass_model(self, model: nn.Module, parts: Iterable[nn.Module]) -> None:
+        """Hide a model that is being called, and its other modules, until the bypass has paid for its look."""
+        self._left -= self._length - self._paying_length
+        self._length, key = self._paying_length, id(model)
+        undos: list[Callable[[], object]] = [*map(skip_wrappers, parts)]
+        undos.append(skip_wrappers(model, None if self._counts_steps else self._notice_call))
+        undos.append(weakref.finalize(model, self.forget, key).detach)
+
+        def restore() -> None:
+            for undo in undos:
+                undo()
+
+        self._restore[key] = restore
+        if not self._counts_steps:
+            self._entries[key, is_grad_enabled()] = False
+            self._notice_call(model, is_grad_enabled())
+
+    def note_new_model(self, modules: int) -> None:
+        """Note a model with this many modules. What others have lost says nothing of it, unless they were many."""
+        if self.passes_models:
+            return
         self.end()
-        self.look, self._debt_s = None, 0.0
+        self._new_models += 1
+        if self._new_models <= MAX_NEW_MODELS:
+            self.look, self._debt_s = None, 0.0
+        else:
+            self._round.cost_s += modules * ADOPTION_S
 
     def close(self) -> None:
         """Remove the patches for good."""

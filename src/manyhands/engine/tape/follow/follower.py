@@ -187,12 +187,12 @@ class Follower:
         if tensors:
             self.store.forget({*map(id, tensors)})
 
-    def note_new_model(self) -> None:
-        """Note that steps of another model may come."""
+    def note_new_model(self, modules: int = 0) -> None:
+        """Note that steps of another model may come, of which this many modules were wrapped."""
         if self.is_in_step and (step := self.step) is not None and step.is_orphaned and step.scope is _STEP:
             self.settle()
         if self.store.policy.adapts:
-            self.bypass.note_new_model()
+            self.bypass.note_new_model(modules)
             self.store.note_new_model()
 
     @property

@@ -32,7 +32,8 @@ from manyhands.engine.tape.policy.loops import ParameterCall, choose_rounds, cou
 from manyhands.engine.tape.replay.step_policy import StepPolicy
 from manyhands.engine.tape.replay.steps import ProgramReplay
 
-#: The budget starts with this time, and grows by this share of the time of the steps that torch computes.
+#: The budget starts with this time, and grows by this share of the time of the steps that torch computes. Half of its
+#: start is kept for the first training step.
 BUDGET_S, BUDGET_SHARE = 1.0, 0.02
 #: It also covers this many recordings of the costliest calls that have repeated, and logs of each region of one step.
 BUDGETED_RECORDINGS, BUDGETED_REGION_LOGS = 4, 8
@@ -88,6 +89,7 @@ class RecordingPolicy:
         #: What programs have saved less all that was spent, and what has been added to `BUDGET_S`.
         self.gain_s = self._accrued_budget_s = self._extra_budget_s = self._step_budget_s = 0.0
         self._budgeted_step = 0
+        self._has_trained = False
         #: The logs of all steps and regions.
         self.logs = 0
         #: By the hash of a transcript's keys.
@@ -108,6 +110,7 @@ class RecordingPolicy:
     def is_worth_logging(self, start: StepStartRecord) -> bool:
         """Count a step or a region that no program fits; return whether to log it."""
         before_last, last = start.last_misses  # an epoch's last step and the next one's first often both differ
+        self._has_trained |= start.is_training
         start.misses += 1
         start.last_misses = last, start.hits
         is_size_rare = not (start.backend.is_native or self.takes_all) and not self._count_size(start)
@@ -173,7 +176,7 @@ class RecordingPolicy:
 
     @property
     def _budget_s(self) -> float:
-        return self.gain_s + BUDGET_S + self._accrued_budget_s + self._extra_budget_s
+        return self.gain_s + BUDGET_S / (2 - self._has_trained) + self._accrued_budget_s + self._extra_budget_s
 
     def has_budget(self) -> bool:
         """Return whether another log or recording may be made."""

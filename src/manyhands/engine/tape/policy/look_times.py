@@ -57,9 +57,9 @@ class LookTimes:
         self._clock_s = self._statistics.read_clock()
         self._due_s = self._lost_s = 0.0
 
-    def count_round(self) -> None:
-        """Note a round of the bypass."""
-        self._rounds += 1
+    def count_rounds(self, count: int) -> None:
+        """Note rounds of the bypass."""
+        self._rounds += count
         if (now_s := perf_counter()) < self._due_s:
             return
         self._due_s = now_s + MIN_TIMED_S
