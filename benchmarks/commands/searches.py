@@ -1,17 +1,19 @@
 """The time to a good setting of your own programs: a full grid in a shell's loop, Optuna's loop, and `manyhands sweep`.
 
-The TOML file is as for `benchmarks.engine.programs`. Each command has ``{seed}`` and ``{trial}`` if it needs them:
+The TOML file is as for `benchmarks.engine.programs`. A setting is a placeholder, or a key as in ``a.yaml:lr``:
 
     ["pygcn"]
     command = "train.py --seed {seed} --lr {lr}"
     metric = 'acc_val: (\\S+)'        # in the output after each epoch
     goal = "maximize"
+    seed = "seed"                     # the setting that takes the seed
     grid = { lr = ["0.001", "0.01", "0.1"] }
     search = { lr = "0.001..0.1:log" }
 
 The grid runs one trial after the other on all cores. Its best score, less the deviation of three seeds there, is the
 score to reach. A search is timed until a trial has run to its end with that score. Optuna starts the script in plain
-Python on each core, reads its output, and has the same sampler, sampler's seeds and pruner as the sweep.
+Python on each core, reads its output, and has the same sampler, sampler's seeds and pruner as the sweep. Each plain
+trial runs in a copy of the program's repository, so keep large data behind a link.
 
     python -m benchmarks.commands.searches FILE [--json FILE]
 """
@@ -39,6 +41,7 @@ from typing import Any
 import optuna
 
 from benchmarks.harness.reporting import Report
+from manyhands.scripts.sweep.configuration import set_values
 from manyhands.scripts.sweep.folder import read_record
 from manyhands.scripts.sweep.metrics import TrialMetric
 from manyhands.scripts.sweep.optimizer import TrialPruner, make_distribution, make_seed
@@ -60,21 +63,34 @@ class SearchedProgram:
         self.sign = -1 if table["goal"] == "maximize" else 1
         self.variables = os.environ | {"PYTHONDONTWRITEBYTECODE": "", **table.get("variables", {})}
         self.words = shlex.split(table["command"])
+        self.seed: str = table.get("seed", "seed")
 
     @contextlib.contextmanager
     def copy(self) -> Iterator[Path]:
-        """Yield the program's folder in a copy of its repository, so that no candidate finds another's files."""
+        """Yield the program's folder in a copy of its repository, so that no trial finds another's files."""
         top = next(x for x in (self.folder, *self.folder.parents) if (x / ".git").exists())
         with tempfile.TemporaryDirectory() as temporary:
-            yield shutil.copytree(top, Path(temporary, "copy"), symlinks=True) / self.folder.relative_to(top)
+            copy = shutil.copytree(top, Path(temporary, "copy"), symlinks=True, ignore=shutil.ignore_patterns(".git"))
+            yield copy / self.folder.relative_to(top)
+
+    @contextlib.contextmanager
+    def start(self, settings: Mapping[str, str], variables: Mapping[str, str]) -> Iterator[subprocess.Popen[str]]:
+        """Start a trial in plain Python, with its values in its command and its files."""
+        with self.copy() as folder:
+            for name in (name for name in settings if ":" in name):
+                path, _, key = name.rpartition(":")
+                (folder / path).write_bytes(set_values(path, (folder / path).read_bytes(), {key: settings[name]}))
+            words = [sys.executable, "-u", *fill_words(self.words, settings)]
+            pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+            with subprocess.Popen(words, cwd=folder, env={**self.variables, **variables}, **pipes) as process:
+                yield process
 
     def run(
-        self, folder: Path, settings: Mapping[str, str], should_stop: Callable[[list[float]], bool], **variables: str
+        self, settings: Mapping[str, str], should_stop: Callable[[list[float]], bool], **variables: str
     ) -> tuple[list[float], bool]:
         """Run a trial in plain Python. Return its losses, and whether it has come to its end."""
-        words, losses = [sys.executable, "-u", *fill_words(self.words, {"seed": "1", **settings})], list[float]()
-        pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        with subprocess.Popen(words, cwd=folder, env=self.variables | variables, **pipes) as process:
+        losses = list[float]()
+        with self.start({self.seed: "1", **settings}, variables) as process:
             (timer := threading.Timer(TRIAL_TIMEOUT_S, process.kill)).start()
             for line in process.stdout or ():
                 if found := re.search(self.table["metric"], line):
@@ -89,11 +105,10 @@ class SearchedProgram:
 def time_grid(program: SearchedProgram) -> dict[str, float]:
     """Return the time of the whole grid, its best score and the deviation of that."""
     grid = SettingsGrid([SettingsTable([name], [[x] for x in own]) for name, own in program.table["grid"].items()])
-    with program.copy() as folder:
-        began = time.perf_counter()
-        losses = [program.run(folder, settings, lambda _: False)[0][-1] for settings in grid]
-        grid_s, best = time.perf_counter() - began, grid[losses.index(min(losses))]
-        others = [program.run(folder, {**best, "seed": seed}, lambda _: False)[0][-1] for seed in "23"]
+    began = time.perf_counter()
+    losses = [program.run(settings, lambda _: False)[0][-1] for settings in grid]
+    grid_s, best = time.perf_counter() - began, grid[losses.index(min(losses))]
+    others = [program.run({**best, program.seed: seed}, lambda _: False)[0][-1] for seed in "23"]
     deviation = statistics.stdev([min(losses), *others])
     good = sum(x <= min(losses) + deviation for x in losses)
     return {"grid": grid_s, "points": grid.size, "good points": good, "loss": min(losses), "deviation": deviation}
@@ -105,7 +120,7 @@ def time_optuna(program: SearchedProgram, goal: float, seed: int) -> tuple[float
     study, lock, reached = optuna.create_study(), threading.Lock(), list[float]()
     pruners: list[TrialPruner] = []
 
-    def run_trial(folder: Path) -> None:
+    def run_trial(_: int) -> None:
         with lock:
             if reached:
                 return
@@ -120,7 +135,7 @@ def time_optuna(program: SearchedProgram, goal: float, seed: int) -> tuple[float
                 return bool(reached) or any(x.judge(str(trial.number), losses) for x in pruners)
 
         settings = {x.name: x.format(trial.params[x.name]) for x in ranges}
-        losses, has_ended = program.run(folder, settings, should_stop, OMP_NUM_THREADS="1")
+        losses, has_ended = program.run(settings, should_stop, OMP_NUM_THREADS="1")
         with lock:
             if not has_ended:
                 trial.report(losses[-1], len(losses))
@@ -133,9 +148,9 @@ def time_optuna(program: SearchedProgram, goal: float, seed: int) -> tuple[float
             pruners[0].judge(str(trial.number), losses)
             reached.extend([time.perf_counter()] * (losses[-1] <= goal))
 
-    with program.copy() as folder, ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         began = time.perf_counter()
-        list(pool.map(run_trial, [folder] * MAX_TRIALS))
+        list(pool.map(run_trial, range(MAX_TRIALS)))
         return min(reached, default=time.perf_counter()) - began, bool(reached)
 
 
@@ -145,7 +160,7 @@ def time_sweep(program: SearchedProgram, goal: float, seed: int) -> tuple[float,
     words = [sys.executable, "-m", "manyhands", "sweep", "--out=out", f"--trials={MAX_TRIALS}", "--stop-early"]
     words += [f"--sampler-seed={seed}", f"--{program.table['goal']}={metric}"]
     words += [f"--search={name}={text}" for name, text in program.table["search"].items()]
-    words += ["--over=seed=1"] * ("{seed}" in program.table["command"]) + program.words
+    words += [f"--over={program.seed}=1", *program.words]
     with program.copy() as folder, open(folder / "sweep.log", "w") as log:
         began, seen = time.perf_counter(), set[Path]()
         with subprocess.Popen(words, cwd=folder, env=program.variables, stdout=log, stderr=log) as process:
