@@ -146,10 +146,13 @@ def test_steps_and_weights_are_compared_although_a_candidate_fails(tmp_path):
 
 
 @pytest.mark.slow
-def test_all_commands_take_the_steps_of_the_plain_one(tmp_path):
-    done, figures = run_benchmark("commands", tmp_path, "--trainings=pinn", "--seconds=0.05")
+@pytest.mark.parametrize("rivals", [["ours"], pytest.param(["ours", "cold", "warm"], marks=pytest.mark.extra)], ids=len)
+def test_all_commands_take_the_steps_of_the_plain_one(tmp_path, rivals):
+    candidates = f"--candidates=plain,{','.join(rivals)}"
+    done, figures = run_benchmark("commands", tmp_path, "--trainings=pinn", "--seconds=0.05", candidates)
     assert done.returncode == 0, done.stdout
     (row,) = figures.values()
-    for label in ("ours", "cold", "warm"):
+    for label in rivals:
         assert row[f"last loss, {label}"] == pytest.approx(row["last loss, plain"], rel=1e-2)  # stored with four digits
-    assert {"plain / ours", "cold / ours", "warm / ours", "step, cold / ours"} <= row.keys()
+    assert "plain / ours" in row
+    assert "cold" not in rivals or {"cold / ours", "warm / ours", "step, cold / ours"} <= row.keys()

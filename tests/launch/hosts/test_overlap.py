@@ -35,7 +35,7 @@ for step, (tokens, target) in enumerate(loader):
     with open("steps", "a") as file:
         file.write(".")
 with torch.no_grad():
-    print("loss", float(nn.functional.mse_loss(model(x), y)))
+    print(end="loss " + str(float(nn.functional.mse_loss(model(x), y))) + "\\n")  # one write for a shared pipe
 """
 JOINED = """
 import manyhands as mh
@@ -51,7 +51,7 @@ import manyhands as mh
 data = (x, y), (x[:8], y[:8])
 task = mh.Task(model=model, data=data, loss=nn.MSELoss(), optimizer="sgd(lr=0.001)", batch_size=8, epochs=1)
 result = mh.train(task, mh.Plan(strategy="synchronous(factors=True)", shares="equal", transport="mpi"))
-result.summary and print("verdict", result.summary.payoff["hosts"])
+result.summary and print(end=f"verdict {result.summary.payoff['hosts']}\\n")
 loader = []
 """
 
