@@ -47,13 +47,13 @@ CHECK_PYTHON := -c 'import sys; sys.exit(sys.version_info < (3, 14) and "Python 
 create_venv = $(PYTHON) $(CHECK_PYTHON) || exit; test -x $(1)/bin/pip && $(1)/bin/python $(CHECK_PYTHON) 2>/dev/null || $(PYTHON) -m venv --clear $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-wide test-rest test-engine test-e2e test-all test-measuring test-rare test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
-test-shard-%: export PYTHONDONTWRITEBYTECODE :=
+test test-wide test-engine test-e2e test-all test-measuring test-rare test-generated test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
+test-shard-% test-rest-%: export PYTHONDONTWRITEBYTECODE :=
 # Tests and benchmarks compare the builds for all instruction sets.
-test-shard-%: export MANYHANDS_BUILD := all
-test-wide test-rest test-e2e test-all test-measuring test-rare test-lowest test-newest test-spinning bench: export MANYHANDS_BUILD := all
+test-shard-% test-rest-%: export MANYHANDS_BUILD := all
+test-wide test-e2e test-all test-measuring test-rare test-generated test-lowest test-newest test-spinning bench: export MANYHANDS_BUILD := all
 
-.PHONY: test-extra help demo study test test-wide test-rest collect test-engine test-e2e test-all test-measuring test-rare test-lowest test-newest test-spinning test-environments test-windows test-arm wheel wheels lint format native docs bench cores gpu validate
+.PHONY: test-extra help demo study test test-wide collect test-engine test-e2e test-all test-measuring test-rare test-generated test-lowest test-newest test-spinning test-environments test-windows test-arm wheel wheels lint format native docs bench cores gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -76,9 +76,6 @@ collect:
 test-wide: .venv/.stamp native ## all cases of the quick tests, with the builds for all instruction sets
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
 
-test-rest: .venv/.stamp native ## the cases of test-wide that `make test` leaves out
-	$(BIN)/pytest -m "not slow and wide" $(SIDE_BY_SIDE) $(ARGS)
-
 test-engine: .venv/.stamp native ## the quick tests of the native engine alone
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ENGINE_TESTS) $(ARGS)
 
@@ -95,15 +92,23 @@ test-all: .venv/.e2e native ## every check, and each test once but those of test
 test-shard-%: .venv/.e2e native ## one of its eight parts, as in test-shard-3
 	$(BIN)/pytest -m "not extra and not measures" $(SIDE_BY_SIDE) $$($(BIN)/python -m tests.durations $*) $(ARGS)
 
+# What `make test` and test-e2e leave of a shard.
+test-rest-%: .venv/.e2e native
+	$(BIN)/pytest -m "(wide or slow) and not e2e and not extra" $(SIDE_BY_SIDE) $$($(BIN)/python -m tests.durations $*) $(ARGS)
+
 test-measuring: .venv/.e2e native ## the tests that a busy machine could fail, one at a time
 	$(BIN)/pytest -m measures $$(grep -rl --include='test_*.py' mark.measures tests) $(ARGS)
 
 test-extra: ## long searches, sanitizers, Spark, Triton, spinning threads, other versions, installers and emulators, for hours
-	@bash tests/stages.sh test-rare test-spinning test-lowest test-newest test-environments test-windows test-arm
+	@bash tests/stages.sh test-rare test-generated test-spinning test-lowest test-newest test-environments test-windows test-arm
 
 # Spark's test needs Java, too.
 test-rare: .venv/.e2e .venv/.spark .venv/.triton native
 	$(BIN)/pytest -m extra $(SIDE_BY_SIDE) $(ARGS)
+
+# The shards try a quarter of these examples.
+test-generated: .venv/.e2e native
+	$(BIN)/pytest -m "hypothesis and not extra" $(SIDE_BY_SIDE) $(ARGS)
 
 # Other tests make idle threads sleep. These spin, as on a user's machine, so one test runs at a time.
 test-spinning: .venv/.stamp native ## the engines' quick tests with OpenMP's default waiting

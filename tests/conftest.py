@@ -46,7 +46,10 @@ settings.register_profile("manyhands", derandomize=True, deadline=None)
 settings.register_profile("quick", settings.get_profile("manyhands"), max_examples=25)  # instead of 100
 settings.register_profile("shortest", settings.get_profile("manyhands"), max_examples=8)
 #: By the tests that a run selects.
-PROFILES = {"not slow": "quick", "not slow and wide": "quick", "not slow and not wide": "shortest"}
+PROFILES = {
+    "not slow and not wide": "shortest",
+    **dict.fromkeys(("not slow", "not extra and not measures", "(wide or slow) and not e2e and not extra"), "quick"),
+}
 settings.load_profile("manyhands")
 
 
@@ -143,10 +146,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register our marker and plugin, and try fewer Hypothesis examples in a run without the slow tests."""
+    """Register our marker and plugin, and try fewer Hypothesis examples in the runs that have to end soon."""
     if not config.getoption("hypothesis_profile"):
         settings.load_profile(PROFILES.get(config.getoption("markexpr"), "manyhands"))
     config.addinivalue_line("markers", matrices.COVERING_MARKER)
+    config.addinivalue_line("markers", matrices.SAMPLED_MARKER)
     config.pluginmanager.register(ci)
     if config.getoption("store_durations") and not hasattr(config, "workerinput"):
         config.pluginmanager.register(durations.DurationStore(config))

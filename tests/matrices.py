@@ -8,6 +8,7 @@ import pytest
 Case = type(pytest.param())
 
 COVERING_MARKER = "covering(at_most=None): keep just enough cases quick to use each value of each parameter"
+SAMPLED_MARKER = "sampled(count=1): its slow cases fail in the same way, so all but this many are extra"
 #: A test with more slow cases than this is a matrix, whose cases repeat each other's values.
 MAX_WHOLE_CASES = 12
 
@@ -27,17 +28,21 @@ def mark_redundant_cases(items):
 
 
 def mark_extra_cases(items):
-    """Mark the slow cases of a matrix ``extra``, apart from a few that use the values which its quick cases lack."""
+    """Mark the slow cases of a matrix or a ``sampled`` test ``extra``, apart from a few that use the values which its
+    quick cases lack.
+    """
     tests = collections.defaultdict(list)
     for item in items:
         if hasattr(item, "callspec") and not any(map(item.get_closest_marker, ("e2e", "extra", "gpu"))):
             tests[item.parent, item.originalname].append(item)
     for cases in tests.values():
         slow = [case for case in cases if case.get_closest_marker("slow")]
-        if len(slow) > MAX_WHOLE_CASES and len(slow[0].callspec.params) > 1:
+        sampled = slow and slow[0].get_closest_marker("sampled")
+        if sampled or (len(slow) > MAX_WHOLE_CASES and len(slow[0].callspec.params) > 1):
+            count = sampled.kwargs.get("count", 1) if sampled else None
             quick = set(cases).difference(slow)
             uses = collections.Counter(value for case in quick for value in _list_values(case.callspec.params))
-            kept = set(choose_covering_cases([case.callspec.params for case in slow], uses=uses))
+            kept = set(choose_covering_cases([case.callspec.params for case in slow], count, uses))
             for case in (case for i, case in enumerate(slow) if i not in kept):
                 case.add_marker(pytest.mark.extra)
 

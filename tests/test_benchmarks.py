@@ -73,6 +73,7 @@ def test_all_candidates_have_the_losses_of_eager_pytorch(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.extra
 def test_partitioned_candidates_have_the_losses_of_their_rivals(tmp_path):
     path = tmp_path / "pretrained.json"
     done = run("workers.pretrained", "--quick", "--json", path)
@@ -88,6 +89,7 @@ def test_partitioned_candidates_have_the_losses_of_their_rivals(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("script", "case"), [("small_steps", "policy"), ("evaluations", "tabular")])
+@pytest.mark.sampled
 def test_a_case_prints_the_ratio_of_its_stored_times(script, case, tmp_path):
     done = run(f"engine.{script}", "--cases", case, "--quick", "--json", tmp_path / "x.json", timeout_s=110)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -115,6 +117,7 @@ def run_trainings(*options, folder):
         ),
     ],
 )
+@pytest.mark.extra
 def test_whole_trainings_end_with_the_loss_of_the_plain_script(trainings, tmp_path):
     options = ["--trainings", trainings, "--candidates", "plain,tuned,ours", "--fixed-shapes"]
     done, (*rows, mean) = run_trainings(*options, folder=tmp_path)
@@ -149,6 +152,7 @@ def test_the_timed_part_of_a_training_has_our_imports_but_not_the_generation_of_
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.extra
 def test_a_failed_training_is_reported_and_the_next_one_runs(tmp_path, monkeypatch):
     (tmp_path / "gymnasium.py").write_text("", encoding="utf-8")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))

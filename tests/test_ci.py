@@ -1,4 +1,4 @@
-"""CI runs each test once, within nested deadlines, and skips none for a missing dependency.
+"""CI runs its tests once, within nested deadlines, and skips none for a missing dependency.
 
 It has an end-to-end test of each library, example and README command.
 """
@@ -114,7 +114,9 @@ def run_ci(tmp_path):
         (tmp_path / name).write_text(MOCK_MAKE)
         (tmp_path / name).chmod(0o755)
 
-    def run_ci(failing=""):
+    def run_ci(failing="", commit="00000fa"):
+        (tmp_path / "git").write_text(f"#!/bin/sh\necho {commit}")
+        (tmp_path / "git").chmod(0o755)
         variables = {"CALLS": str(tmp_path / "calls"), "FAILING": failing}
         variables |= {"PATH": f"{tmp_path}:{os.environ['PATH']}", "TMPDIR": str(tmp_path)}
         words = ["bash", ROOT / ".ci/run"]
@@ -135,8 +137,13 @@ def test_ci_runs_and_reports_each_stage_even_after_a_failure(run_ci, failing):
     done, calls = run_ci(failing)
     assert done.returncode == bool(failing), done.stderr
     assert re.findall(r"output of (.+)", done.stdout) == [target for target, *_ in calls]
-    stages = "test", "test-rest", "test-e2e"
+    stages = "test", "test-e2e", "test-rest-3"
     assert read_outcomes(done.stdout) == {x: "FAILED" if x == failing else "passed" for x in stages}
+
+
+def test_commits_take_turns_among_the_shards(run_ci):
+    stages = [run_ci(commit=f"abcdef{digit:x}")[1][-1] for digit in range(durations.SHARDS)]
+    assert stages == [[f"test-rest-{number + 1}"] for number in range(durations.SHARDS)]
 
 
 def list_pytest_commands(*arguments):
@@ -175,9 +182,9 @@ def select(pytester, monkeypatch):
     return select
 
 
-def test_ci_runs_each_quick_or_end_to_end_test_exactly_once(run_ci, select):
+def test_ci_runs_each_test_of_its_shard_exactly_once(run_ci, select):
     commands = [command for call in run_ci()[1] for command in list_pytest_commands(*call)]
-    assert select(commands) == sorted(kind for kind in KINDS if "slow" not in kind)
+    assert select(commands) == sorted(kind for kind in KINDS if "extra" not in kind)
 
 
 def test_the_stages_of_test_all_and_the_rare_tests_run_each_test_exactly_once(select):

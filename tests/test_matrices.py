@@ -56,11 +56,15 @@ def test_matrix(a, b): pass
 @pytest.mark.slow
 @pytest.mark.parametrize("a", range(20))
 def test_list(a): pass
+@pytest.mark.slow
+@pytest.mark.sampled(count=2)
+@pytest.mark.parametrize("a", range(5))
+def test_sample(a): pass
 """
 
 
 def test_slow_cases_that_only_repeat_values_are_extra(pytester):
-    pytester.makeini("[pytest]\nmarkers =\n slow\n extra")
+    pytester.makeini("[pytest]\nmarkers =\n slow\n extra\n sampled")
     pytester.makepyfile(LARGE)
     items, _ = pytester.inline_genitems()
     mark_extra_cases(items)
@@ -70,3 +74,4 @@ def test_slow_cases_that_only_repeat_values_are_extra(pytester):
             kept[item.originalname].append(item.callspec.params["a"])
     assert sorted(kept["test_matrix"]) == [0, 0, *range(8)]
     assert kept["test_list"] == list(range(20))
+    assert kept["test_sample"] == [0, 1]

@@ -70,6 +70,7 @@ def test_a_replayed_training_agrees(compare, words):
         ("train.py fails", "train.py with acceleration failed: AssertionError"),
     ],
 )
+@pytest.mark.sampled(count=2)
 def test_anything_but_agreement_has_status_1(compare, words, message):
     status, out, err = compare(words)
     assert status == 1
@@ -78,6 +79,7 @@ def test_anything_but_agreement_has_status_1(compare, words, message):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["solved", "clipped", "epochs"])
+@pytest.mark.sampled
 def test_a_right_script_raises_no_alarm(compare, case):
     status, out, err = compare(f"cases.py {case}")
     assert status == 0, out + err

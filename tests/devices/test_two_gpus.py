@@ -95,6 +95,7 @@ def all_cases(member, folder, names):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(8))
+@pytest.mark.sampled(count=3)
 def test_every_case_of_two_ranks_runs_under_a_launcher(gpus, part, tmp_path):
     names = [name for name, case in (EXACT | OTHERS).items() if "workers" not in case][part::8]
     on_ranks(all_cases, tmp_path, names)

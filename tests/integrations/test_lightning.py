@@ -83,6 +83,7 @@ TRAININGS = {
         pytest.param(2, "clipped and accumulated", marks=pytest.mark.e2e("lightning")),
     ],
 )
+@pytest.mark.sampled(count=2)
 def test_weights_metrics_and_predictions_are_those_of_one_process(training, size):
     results = on_workers(fit_without_warnings, size, **TRAININGS[training])
     assert_all_equal(results, alone("fit", **TRAININGS[training]))
@@ -168,6 +169,7 @@ def test_local_ends_with_synchronized_weights_without_validation(folder):
 
 
 @pytest.mark.parametrize("plan", ["diloco(inner=3)", "downpour"])
+@pytest.mark.sampled
 def test_a_relaxed_strategy_resumes_from_the_saved_weights(plan, folder):
     start, saved = (together("resume", 2, plan, folder=folder, epochs=n)[0] for n in (0, 12))
     resumed, other = together("resume", 2, plan, folder=folder, epochs=13)

@@ -59,6 +59,7 @@ def stock(name, folder, **options):
     ],
     ids=str,
 )
+@pytest.mark.sampled(count=2)
 def test_synchronous_workers_learn_log_and_predict_as_the_stock_trainer(tmp_path, kind, plan, options):
     expected = stock("train", tmp_path / "stock", kind=kind, **options)
     results = on_two("train_without_warnings", plan, tmp_path, kind=kind, **options)
@@ -81,6 +82,7 @@ def test_only_worker_0_writes(tmp_path):
 
 
 @pytest.mark.parametrize("plan", [{}, {"shard": 3}, {"strategy": "local(every=4)"}], ids=str)
+@pytest.mark.sampled
 def test_a_resumed_training_continues_bit_for_bit_between_epochs_and_within_one(tmp_path, plan):
     options = {"kind": "classifier", "dropout": 0.2, "save_steps": 1}
     whole = on_two("train", plan, tmp_path, **options)[0]

@@ -128,6 +128,7 @@ def assert_same(a, b, tolerance=0.0):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", [name for name in PLANS if name != "one"])
+@pytest.mark.sampled(count=2)
 def test_a_run_in_parts_and_its_resume_equal_a_run_that_gathers(tmp_path, plan):
     whole = train(plan, in_parts=False, out=tmp_path / "whole", model=f"{TASK.model}(dropout=0.1)")
     train(plan, out=tmp_path / "parts", steps=2, model=f"{TASK.model}(dropout=0.1)")
@@ -180,6 +181,7 @@ def test_workers_whose_factories_draw_other_values_start_from_rank_zero():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("plan", ["tensor", "pipeline"])
+@pytest.mark.sampled
 def test_a_published_model_is_read_by_slices_and_its_result_loads_with_from_pretrained(tmp_path, plan):
     transformers = pytest.importorskip("transformers")
     transformers.logging.disable_progress_bar()  # it would leave a thread
@@ -215,6 +217,7 @@ def run_script(folder, plan, options, limit_B=0):
 @pytest.mark.timeout(1200)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts mapped memory in RLIMIT_DATA")
 @pytest.mark.parametrize("plan", large_models.FOUR_WORKERS)
+@pytest.mark.sampled
 def test_four_workers_fine_tune_save_and_resume_under_a_limit_that_the_model_exceeds(tmp_path, plan):
     for i in range(1, BLOCKS_OF_LARGE + 1):
         block = large_models.Residual(large_models.WIDTH).state_dict()

@@ -74,6 +74,7 @@ def pairs(tmp_path):
 
 @pytest.mark.parametrize("plan", PLANS)
 @pytest.mark.parametrize("kind", [*DECODERS, *ENCODERS, *VISION])
+@pytest.mark.sampled(count=4)
 def test_the_reported_metric_is_that_of_every_form_of_the_model(tmp_path, reviews, pairs, ask_outside, kind, plan):
     data = pairs if kind in DECODERS else reviews if kind in ENCODERS else write_photos(tmp_path / "photos")
     result = train(tmp_path / "run", PLANS[plan], model=publish(tmp_path / "source", kind), data=data, **QUICK)
@@ -108,6 +109,7 @@ def test_the_reported_metric_is_that_of_every_form_of_the_model(tmp_path, review
 @pytest.mark.parametrize(
     ("kind", "plan"), [("llama", "alone"), ("bert", "pipeline"), ("llama", "tensor"), ("bert", "shard")]
 )
+@pytest.mark.sampled(count=2)
 def test_only_the_adapter_is_stored_and_it_exports_both_ways(tmp_path, pairs, reviews, kind, plan):
     peft = pytest.importorskip("peft")
     data, run = pairs if kind == "llama" else reviews, tmp_path / "run"

@@ -85,6 +85,7 @@ def expected(tmp_path_factory):
 
 
 @pytest.mark.parametrize("way", ["ddp", "join", "mpi"])
+@pytest.mark.sampled
 def test_rows_and_factors_travel_and_the_run_has_a_verdict(slow_network, tmp_path, expected, way):
     first = slow_network.hosts[0]
     write_script(slow_network, {"ddp": DISTRIBUTED, "join": JOINED, "mpi": TRAINED}[way])

@@ -160,6 +160,7 @@ print(attempt, [torch.load(f"out/{rank}.pt") for rank in range(worker.size)])
 @pytest.mark.parametrize(
     ("kind", "status", "printed"), [("files", 0, "0 [0, 1]\n"), ("state", 0, "1 [0, 1, 2]\n"), ("bug", 1, "")]
 )
+@pytest.mark.sampled
 def test_the_command_restarts_only_if_the_script_fails_on_its_new_shares(
     tmp_path, monkeypatch, capfd, kind, status, printed
 ):

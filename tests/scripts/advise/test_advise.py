@@ -152,6 +152,7 @@ def test_bad_options_are_rejected_before_the_script_runs(option, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lines", ["", TWO_LINES.format("'local(every=4)'")])
+@pytest.mark.sampled
 def test_rows_time_one_batch_share_and_exclude_evaluation(lines, capsys):
     evaluation = "    list(DataLoader(torch.randn(500, 4), 100, collate_fn=collate))\n"
     script(SETUP + lines + "print('noise')\nassert sys.argv[1:] == ['--workers', '7']" + LOOP + evaluation)
@@ -206,6 +207,7 @@ FOR_TORCHRUN = SETUP.replace("import manyhands as mh", "")
 @pytest.mark.parametrize(
     ("condition", "passes", "step", "batches"), [("True", "2", 163, 2), ("'RANK' in os.environ", "2 // size", 83, 1)]
 )
+@pytest.mark.sampled
 def test_a_script_for_torchrun_connects_its_own_ranks(condition, passes, step, batches):
     advice = procedure.advise(script(FOR_TORCHRUN + DISTRIBUTED.format(condition, passes)), unprotected=UNPROTECTED)
 
@@ -309,6 +311,7 @@ def test_an_endless_script_is_killed_with_its_children():
     ],
     ids=["asks", "exits", "dies", "short"],
 )
+@pytest.mark.sampled
 def test_a_script_that_cannot_be_timed_gets_a_plain_message(text, error, words):
     with pytest.raises(error, match=words):
         time_once(text)

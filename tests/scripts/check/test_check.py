@@ -176,6 +176,7 @@ def test_intended_differences_are_neutralized_and_reported():
     ],
     ids=["zero_gradient", "line_search", "two_local_models_resumed", "same_work_compiled", "sharded"],
 )
+@pytest.mark.sampled(count=2)
 def test_correct_loops_raise_no_alarm(parts, options, notes):
     verdict = check(write_script(**parts), options)
     assert verdict.finding is None
@@ -201,6 +202,7 @@ def test_correct_loops_raise_no_alarm(parts, options, notes):
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
+@pytest.mark.sampled(count=3)
 def test_inexact_loops_are_flagged_with_their_cause(parts, code):
     assert check(write_script(**parts)).finding.code == code
 
@@ -222,6 +224,7 @@ def test_updates_by_hand_need_no_optimizer_or_model():
     ],
     ids=["raises", "no_step", "no_join"],
 )
+@pytest.mark.sampled
 def test_script_that_cannot_be_checked_gets_one_message(text, error, words):
     Path("train.py").write_text(text)
     with pytest.raises(error, match=words):

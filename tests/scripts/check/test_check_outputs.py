@@ -147,6 +147,7 @@ def test_right_outputs_raise_no_alarm(check_lines):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rest", ["epoch and 1 / 0", "epoch and __import__('threading').Event().wait()"])
+@pytest.mark.sampled
 def test_a_script_that_fails_later_or_takes_long_is_checked_past_its_first_epoch(check_ending, rest):
     verdict = check_ending(f"import {recorder.__name__} as e; e.MAX_ENDING_S = 2; {rest}")
     assert (verdict.finding, verdict.steps, verdict.uncovered[0]) == (None, 9, "what the script does after step 9")

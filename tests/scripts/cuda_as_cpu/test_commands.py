@@ -50,6 +50,7 @@ def test_the_commands_of_the_guide_train_and_save_a_model(tmp_path, number):
 
 
 @pytest.mark.slow
+@pytest.mark.extra
 def test_the_compiler_takes_over_a_translated_script_that_is_not_replayed(tmp_path):
     script = ROOT / "examples" / "written_for_gpu.py"
     done = run(tmp_path, "accelerate", "--cuda-as-cpu", "--disable", "widening", script, "--bfloat16")

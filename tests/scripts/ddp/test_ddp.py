@@ -120,6 +120,7 @@ def test_a_rank_that_leaves_ends_those_that_wait_in_shared_memory(accident, mess
         ("", {"engine": "compiled"}, "takes auto, native, graph or eager"),
     ],
 )
+@pytest.mark.sampled(count=2)
 def test_options_that_cannot_apply_are_rejected(body, options, message):
     with pytest.raises(BadInput, match=message):
         run(write(body), **options)
@@ -141,6 +142,7 @@ def test_the_compiler_is_not_loaded_until_the_script_uses_it():
 @pytest.mark.parametrize(
     "strategy", [pytest.param(x, marks=pytest.mark.wide if "diloco" in x else slow) for x in strategy_cases.SETTINGS]
 )
+@pytest.mark.sampled
 def test_a_strategy_follows_its_formula(strategy, capfd):
     run(strategy_cases.__file__, strategy, strategy=strategy)
     assert "each has taken its last step without the others" in capfd.readouterr().err
@@ -154,6 +156,7 @@ def test_a_strategy_follows_its_formula(strategy, capfd):
         ("local(every=3, warmup=2, compress='int8')", 3, "shared"),
     ],
 )
+@pytest.mark.sampled
 def test_only_updates_count_as_steps(strategy, workers, transport):
     run(strategy_cases.__file__, strategy, strategy=strategy, workers=workers, transport=transport)
 
@@ -252,6 +255,7 @@ STOPPING = """
         ),
     ],
 )
+@pytest.mark.sampled(count=2)
 def test_ranks_that_stop_at_different_steps_end_with_the_cause(unused, steps, each, last, cause):
     with pytest.raises(OutOfStep, match=f"different steps: rank 1 {cause}.*early stopping"):
         run(write(STOPPING.format(unused, steps, each, last)), strategy="local(every=4)")
@@ -302,6 +306,7 @@ if __name__ == "__main__":
         pytest.param("aa-a", "fork", None, marks=slow),
     ],
 )
+@pytest.mark.sampled
 def test_ranks_that_a_script_starts_share_memory_on_each_machine(machines, method, route):
     Path("train.py").write_text(OWN_RANKS)
     words = sys.executable, "-m", "manyhands", "accelerate", "train.py", machines, method

@@ -110,6 +110,7 @@ def test_loader_processes_end_with_a_killed_rank():
 
 @slow
 @pytest.mark.parametrize("ending", ["pass", "1 / 0"])
+@pytest.mark.sampled
 def test_exit_flushes_open_files_and_removes_temporary_ones(ending):
     Path("sibling.py").write_text("log = open('log', 'w')")
     body = f"""
@@ -186,6 +187,7 @@ def test_invalid_script_is_rejected_before_workers_start(name, content, message,
         ("mh.join(mesh='tensor=4')", "needs 4 ranks; there are 2"),
     ],
 )
+@pytest.mark.sampled
 def test_unworkable_script_gets_an_error_with_the_fix(body, message):
     with pytest.raises(BadInput, match=message):
         run(write(body), transport="gloo")
@@ -207,6 +209,7 @@ def test_a_script_that_never_joins_gets_a_warning():
         ("worker.close(); mh.join('local').prepare(parts()[0])(torch.ones(4)).sum().backward()", 1),
     ],
 )
+@pytest.mark.sampled
 def test_training_without_a_prepared_optimizer_gets_a_warning(body, warnings):
     logs = "import logging\nlogging.getLogger('manyhands').addHandler(logging.FileHandler('log'))"
     run(write(f"{logs}\nworker = mh.join()\n{body}"))

@@ -86,6 +86,7 @@ def loop_with(place, statement):
         ("mean_alone", 2, "shared", "local(every=4)"),
     ],
 )
+@pytest.mark.sampled(count=3)
 def test_failure_stops_all_workers_and_names_the_failed_one(accident, workers, transport, strategy):
     place, statement, status, message = ACCIDENTS[accident]
     with pytest.raises(ManyhandsError, match=message) as caught:
@@ -94,6 +95,7 @@ def test_failure_stops_all_workers_and_names_the_failed_one(accident, workers, t
 
 
 @pytest.mark.parametrize(("transport", "strategy"), [("shared", "synchronous"), ("gloo", "asynchronous")])
+@pytest.mark.sampled
 def test_uneven_local_data_ends_with_identical_weights(transport, strategy):
     body = """
         with mh.join() as worker:
@@ -109,6 +111,7 @@ def test_uneven_local_data_ends_with_identical_weights(transport, strategy):
     ("launcher", "accident", "strategy"),
     [(torchrun, "exits_3", "synchronous"), (mpirun, "raises", "asynchronous")],
 )
+@pytest.mark.sampled
 def test_failed_worker_is_named_under_a_launcher(launcher, accident, strategy):
     place, statement, _, message = ACCIDENTS[accident]
     status, _, err = launcher(2, loop_with(place, statement), strategy)

@@ -147,6 +147,7 @@ def resumable(worker, folder, save_at=None, dropout=0.2):
 
 @pytest.mark.covering(at_most=3)
 @pytest.mark.parametrize(("text", "on"), CASES)
+@pytest.mark.sampled(count=12)
 def test_a_resume_in_the_middle_of_an_epoch_is_exact(text, on, tmp_path):
     whole = on_workers(resumable, size_for(text), text, on=on, folder=str(tmp_path), save_at=7)[0]
     resumed = on_workers(resumable, size_for(text), text, on=on, folder=str(tmp_path))[0]
