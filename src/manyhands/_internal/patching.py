@@ -72,6 +72,7 @@ def wrap_module_call(module: nn.Module, handle: Callable[..., Any], *, in_replay
         return _patch_weakly(module, CALL_OVERRIDE, functools.partial(handle, compiled))
     if in_replays:
         vars(module).pop(CALL_OVERRIDE, None)  # that of `skip_wrappers`
+        free_calls.pop(id(module), None)
     undo = contextlib.ExitStack()
     undo.callback(unpatch := weakref.finalize(module, patch_torch(nn.Module, CALL_OVERRIDE, _route_calls).close))
     unpatch.atexit = False
@@ -137,6 +138,9 @@ handlers_in_replays: dict[int, list[Callable[..., Any]]] = {}
 #: The threads whose torch calls the native engine is replaying. Wrappers would take a tenth of their time.
 replaying_threads: set[int] = set()
 _skips: dict[int, Callable[[nn.Module, bool], bool]] = {}
+#: By the `id` of a module, what yields True for each of its next calls that skip all without asking.
+free_calls: dict[int, Iterator[bool]] = {}
+_NO_CALLS: Iterator[bool] = iter(())
 
 
 def _remove_handler(table: dict[int, list[Callable[..., Any]]], key: int, handle: Callable[..., Any]) -> None:
@@ -155,7 +159,9 @@ class _WrappedCall:
         # Torch's compiler traces this method, and fails on any further parameter with a default.
         if module is None or is_dynamo_compiling():
             return None
-        if (key := id(module)) in _skips and _skips[key](module, is_grad_enabled()) and key not in handlers_in_replays:
+        if next(free_calls.get(key := id(module), _NO_CALLS), False):
+            return None
+        if key in _skips and _skips[key](module, is_grad_enabled()) and key not in handlers_in_replays:
             return None
         if key in _shortcuts and owner is not _WrappedCall and get_frame_compiler() is None:
             return _shortcuts[key]

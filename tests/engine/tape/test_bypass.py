@@ -131,6 +131,23 @@ def test_a_loop_that_never_calls_backward_is_left_and_looked_at_ever_more_rarely
     assert states.count(False) < 400
 
 
+def test_a_long_bypass_notices_few_calls_but_counts_all_and_ends_for_a_training(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSS_S", 0.002)
+    monkeypatch.setattr(bypass, "MAX_SINGLE_CALLS", 10)
+    monkeypatch.setattr(bypass, "MAX_FIRST_BYPASS", 10_000)
+    model = Actor()
+    with mh.accelerate() as acceleration:
+        with torch.no_grad():
+            counts = count_own_calls(lambda: [model(torch.ones(4)) for _ in range(700)])
+        assert counts["Bypass._notice_call"] < 20
+        assert sum(acceleration.report().torch_evaluations.values()) == 700
+        with torch.no_grad():
+            model(torch.ones(4))
+        for _ in range(10):
+            model(torch.ones(8, 4)).sum().backward()
+    assert acceleration.report().native_steps == 9
+
+
 def test_steps_without_a_backward_pass_are_counted_by_their_updates(monkeypatch):
     monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
     monkeypatch.setattr(bypass, "MAX_FIRST_BYPASS", 0)

@@ -10,14 +10,16 @@ their looks, and those that appear during a bypass are not even wrapped.
 """
 
 import dataclasses
+import itertools
+import operator
 import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from torch import is_grad_enabled, nn
 
-from manyhands._internal.patching import skip_wrappers
+from manyhands._internal.patching import free_calls, handlers_in_replays, skip_wrappers
 from manyhands.engine.tape.defer import cached_casts
 from manyhands.engine.tape.defer.costs import (
     ADOPTION_S,
@@ -49,8 +51,8 @@ MAX_BYPASS_FACTOR, MAX_FIRST_BYPASS = 8, 256
 COST_MARGIN = 3
 #: Between two backward passes, a bypass notices at most this many calls of the modules that begin rounds.
 MAX_NOTICED_CALLS = 8
-#: A bypass that counts calls does its bookkeeping for this many at once.
-BATCHED_CALLS = 64
+#: Noticing a call takes a twentieth of a small layer's time. After so many, a bypass lets so many pass after each.
+MAX_SINGLE_CALLS, FREE_CALLS = 1024, 256
 #: This many models in a row get a look of their own although none has gained.
 MAX_NEW_MODELS = 8
 #: The table of a stock module keeps no account. It saves the time of two layers or more.
@@ -133,8 +135,8 @@ class Bypass:
         self._length = self._left = self._noticed_calls = self._thread_id = 0
         #: The rounds that pay for its look.
         self._paying_length = 0
-        #: For each call that has yet to be counted, whether it is an evaluation in torch.
-        self._batch: list[bool] = []
+        #: By the `id` of a module, its `free_calls`, and whether gradients were on before those.
+        self._free: dict[int, tuple[Iterator[bool], bool]] = {}
         self._reason: Reason = TOO_DIVIDED
         self._last_look = _Look(0.0)
         self._restore: dict[int, Callable[[], None]] = {}
@@ -164,6 +166,7 @@ class Bypass:
         self._models.pop(module, None)
         self._native_layers.discard(module)
         self._called.discard(module)
+        self._count_free_calls(module)
         for has_grad in False, True:
             self._entries.pop((module, has_grad), None)
         if restore := self._restore.pop(module, None):
@@ -323,20 +326,31 @@ class Bypass:
                 if key not in self._native_layers:
                     self._restore[key] = skip_wrappers(module)
         else:
-            self._batch.append(not (has_grad or key in self._native_layers))
-            if len(self._batch) >= BATCHED_CALLS:
-                self.count_calls()
-                if self._left <= 0:
-                    self.end()
+            self._count_free_calls(key)
+            self._add_calls(1, are_evaluations=not (has_grad or key in self._native_layers))
+            is_long = self._length - self._left > MAX_SINGLE_CALLS
+            if self._left <= 0:
+                self.end()
+            elif is_long and key not in self._native_layers and key not in handlers_in_replays:
+                free_calls[key] = calls = itertools.repeat(True, FREE_CALLS)
+                self._free[key] = calls, has_grad
         return self.is_active and key not in self._native_layers
 
     def count_calls(self) -> None:
-        """Bring the statistics up to date with the calls that the bypass has noticed."""
-        batch, self._batch = self._batch, []
-        if batch:
-            self._store.statistics.torch_evaluations[self._reason] += sum(batch)
-            self._left -= len(batch)
-            self.times.count_rounds(len(batch))
+        """Bring the statistics up to date with the calls that have passed unnoticed."""
+        for key in list(self._free):
+            self._count_free_calls(key)
+
+    def _count_free_calls(self, key: int) -> None:
+        if (free := self._free.pop(key, None)) is not None:
+            calls, has_grad = free
+            self._add_calls(FREE_CALLS - operator.length_hint(calls), are_evaluations=not has_grad)
+            free_calls.pop(key, None)
+
+    def _add_calls(self, count: int, *, are_evaluations: bool) -> None:
+        self._store.statistics.torch_evaluations[self._reason] += count * are_evaluations
+        self._left -= count
+        self.times.count_rounds(count)
 
     def count_pass(self) -> bool:
         """Note a backward pass during the bypass, or an update without one; return whether it is of its thread."""
