@@ -263,6 +263,7 @@ def test_a_script_with_batch_statistics_learns_the_same_unless_it_is_warned(capf
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("data", ["customers.csv", "photos", "chats.jsonl"])
+@pytest.mark.sampled
 def test_the_manuals_commands_learn_the_same_on_each_machine(data, tmp_path, monkeypatch, capfd):
     pytest.importorskip("peft")
     pytest.importorskip("timm")

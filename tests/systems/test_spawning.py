@@ -57,6 +57,7 @@ def run(tmp_path):
     return run_python
 
 
+@pytest.mark.extra
 def test_a_script_gives_the_same_weights_on_two_workers(run):
     weights = json.loads(run(LOOP, "run", "--workers=2", "script.py"))
     assert weights == pytest.approx(json.loads(run(LOOP)), abs=1e-6)  # float32, summed in another order

@@ -30,6 +30,7 @@ def test_training_outlives_the_first_host_and_takes_it_in_again(network, tmp_pat
     assert "Traceback" not in run.output
 
 
+@pytest.mark.extra
 def test_script_outlives_a_link_between_two_hosts_and_a_killed_worker(tmp_path):
     with Network(tmp_path, hosts=3, disk_B=16 * 2**20) as network:
         first, second, third = network.hosts

@@ -113,6 +113,7 @@ def test_a_loop_goes_on_alone_if_the_host_of_its_factors_is_lost(slow_network, e
     assert read_loss(out) == pytest.approx(expected, rel=0.05)  # one step lacks half of its samples
 
 
+@pytest.mark.extra
 def test_search_ranks_a_pipeline_over_the_hosts_for_a_large_model(slow_network):
     """Its place among the plans depends on the machine's speed."""
     first = slow_network.hosts[0]

@@ -298,6 +298,7 @@ record(worker, model)
 """
 
 
+@pytest.mark.extra
 def test_a_loop_that_is_continued_after_each_ctrl_c_learns_what_an_uninterrupted_one_does():
     def train(*stop, out="out"):
         with started([*RUN, "--workers", "2", "--out", out, write(STOPPED_AT), *stop]) as process:
