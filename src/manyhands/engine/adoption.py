@@ -7,7 +7,7 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, MutableMapping
 from typing import Any
 
 import torch
@@ -74,7 +74,7 @@ class Adopter:
         self._wrappers: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
         self._optimizer_count = 0
         #: The steps that optimizers have taken while they wait for their adoption.
-        self._waiting: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        self._waiting: MutableMapping[Optimizer, int] = WeakIdKeyDictionary()
         self._adopting = threading.Lock()
         patches = contextlib.ExitStack()
         patches.enter_context(use_native_clipping())
