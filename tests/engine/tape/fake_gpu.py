@@ -235,5 +235,9 @@ def use_interpreter():
 @contextlib.contextmanager
 def use_fake_gpu():
     """Let the graphs' backend compute the steps on the CPU; yield its `FakeGpu`."""
-    with mock.patch.dict(backends.by_device, {CPU: GraphBackend(gpu := FakeGpu())}):
+    with (
+        mock.patch.dict(backends.by_device, {CPU: GraphBackend(gpu := FakeGpu())}),
+        # Its autocast is the CPU's, which the engine leaves to torch on a processor with such instructions.
+        mock.patch("manyhands.engine.operators.half_precision.has_unit", return_value=False),
+    ):
         yield gpu
