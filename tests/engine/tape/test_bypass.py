@@ -364,6 +364,20 @@ def test_models_that_keep_coming_without_a_gain_are_not_even_wrapped(monkeypatch
     assert [set(vars(x)) for x in model.modules()] == [set(vars(x)) for x in Actor().modules()]
 
 
+def test_the_garbage_collector_does_not_decide_when_a_bypass_of_many_models_ends(monkeypatch):
+    monkeypatch.setattr(policy, "BUDGET_S", 0.01)
+    monkeypatch.setattr(bypass, "MAX_LOSS_S", 0.01)
+    monkeypatch.setattr(bypass, "MAX_SINGLE_CALLS", 10)
+
+    def search(keep):
+        with mh.accelerate() as acceleration:
+            return list_bypassed(acceleration, lambda: keep(try_new_actor()), 300)
+
+    states = search(id)
+    assert states == search([].append)
+    assert (True, False) in itertools.pairwise(states)
+
+
 def test_the_last_of_many_models_is_trained_natively(monkeypatch):
     monkeypatch.setattr(policy, "BUDGET_S", 0.1)
     with mh.accelerate() as acceleration:

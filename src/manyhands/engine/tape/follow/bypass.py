@@ -61,6 +61,8 @@ _STEP = Scope.STEP
 
 #: The `id` of a module whose call has begun a round, and whether gradients were on.
 Entry = tuple[int, bool]
+#: A module's `free_calls`, and whether gradients were on before those.
+_FreeCalls = tuple[Iterator[bool], bool]
 
 
 @dataclass
@@ -135,8 +137,9 @@ class Bypass:
         self._length = self._left = self._noticed_calls = self._thread_id = 0
         #: The rounds that pay for its look.
         self._paying_length = 0
-        #: By the `id` of a module, its `free_calls`, and whether gradients were on before those.
-        self._free: dict[int, tuple[Iterator[bool], bool]] = {}
+        #: Those that have yet to be counted: by the `id` of a module, and of modules that are garbage.
+        self._free: dict[int, _FreeCalls] = {}
+        self._gone: list[_FreeCalls] = []
         self._reason: Reason = TOO_DIVIDED
         self._last_look = _Look(0.0)
         self._restore: dict[int, Callable[[], None]] = {}
@@ -166,7 +169,8 @@ class Bypass:
         self._models.pop(module, None)
         self._native_layers.discard(module)
         self._called.discard(module)
-        self._count_free_calls(module)
+        if (free := self._take_free_calls(module)) is not None:  # counted later: a collection may come at any time
+            self._gone.append(free)
         for has_grad in False, True:
             self._entries.pop((module, has_grad), None)
         if restore := self._restore.pop(module, None):
@@ -300,9 +304,8 @@ class Bypass:
         if not self._counts_steps:  # a training is no part of this bypass
             self._entries = {entry: is_step for entry, is_step in self._entries.items() if not is_step}
         self._callers &= {thread.ident for thread in threading.enumerate()}
-        if self._callers - {
-            self._thread_id
-        }:  # torch reads a module's slot twice, and fails if it was emptied meanwhile
+        # Torch reads a module's slot twice, and fails if another thread has emptied it meanwhile.
+        if self._callers - {self._thread_id}:
             return
         for key, reference in self._modules.copy().items():
             if self._models.get(key) in self._called and (module := reference()) is not None:
@@ -326,7 +329,7 @@ class Bypass:
                 if key not in self._native_layers:
                     self._restore[key] = skip_wrappers(module)
         else:
-            self._count_free_calls(key)
+            self._count_free_calls(self._take_free_calls(key))
             self._add_calls(1, are_evaluations=not (has_grad or key in self._native_layers))
             is_long = self._length - self._left > MAX_SINGLE_CALLS
             if self._left <= 0:
@@ -339,13 +342,17 @@ class Bypass:
     def count_calls(self) -> None:
         """Bring the statistics up to date with the calls that have passed unnoticed."""
         for key in list(self._free):
-            self._count_free_calls(key)
+            self._count_free_calls(self._take_free_calls(key))
+        while self._gone:
+            self._count_free_calls(self._gone.pop())
 
-    def _count_free_calls(self, key: int) -> None:
-        if (free := self._free.pop(key, None)) is not None:
-            calls, has_grad = free
-            self._add_calls(FREE_CALLS - operator.length_hint(calls), are_evaluations=not has_grad)
-            free_calls.pop(key, None)
+    def _take_free_calls(self, key: int) -> _FreeCalls | None:
+        free_calls.pop(key, None)
+        return self._free.pop(key, None)
+
+    def _count_free_calls(self, free: _FreeCalls | None) -> None:
+        if free is not None:
+            self._add_calls(FREE_CALLS - operator.length_hint(free[0]), are_evaluations=not free[1])
 
     def _add_calls(self, count: int, *, are_evaluations: bool) -> None:
         self._store.statistics.torch_evaluations[self._reason] += count * are_evaluations
@@ -398,6 +405,7 @@ class Bypass:
 
     def pass_model(self, model: nn.Module, parts: Iterable[nn.Module]) -> None:
         """Hide a model that is being called, and its other modules, until the bypass has paid for its look."""
+        self.count_calls()
         self._left -= self._length - self._paying_length
         self._length, key = self._paying_length, id(model)
         undos: list[Callable[[], object]] = [*map(skip_wrappers, parts)]
