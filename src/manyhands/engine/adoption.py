@@ -119,7 +119,7 @@ class Adopter:
     def add_model(self, model: nn.Module, *, has_appeared: bool = False) -> None:
         """Follow a model, and those of its modules that are new."""
         self._has_models = True
-        waiting, count, modules = [model], len(self._parameters), len(self._releases)
+        waiting, count, modules = [model], len(self._parameters), 0
         skipped: set[int] = set()  # the parts of stock modules
         with without_function_modes():
             # One wrapper is enough to report on a model that cannot gain.
@@ -135,6 +135,7 @@ class Adopter:
                 self._compiled.route_module(module)
                 self._hold(module, undo := contextlib.ExitStack(), parameters)
                 self.follower.bypass.add_module(module, model)
+                modules += 1
                 if has_appeared and is_compiled_in_place(module):  # its wrapper would keep it alive
                     continue
                 if is_whole or module is model:
@@ -146,7 +147,7 @@ class Adopter:
                         skipped.update(map(id, module.modules()))
         if len(self._parameters) > count:
             _note_owner(self.follower)
-            self.follower.note_new_model(max(len(self._releases) - modules, 0))
+            self.follower.note_new_model(modules)
 
     def _notice_module(self, module: nn.Module) -> None:
         if id(module) in self._releases or self._is_passing_wrapper(module):
