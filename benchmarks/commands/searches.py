@@ -205,12 +205,12 @@ def main() -> None:
     def show(title: str, figures: Mapping[str, float]) -> None:
         report.record(title, figures)
         print(f"{title}: {'; '.join(f'{name} {x:.4g}' for name, x in figures.items())}", flush=True)
+        report.finish(options.json)
 
     for title, table in tomllib.loads(options.file.read_text(encoding="utf-8")).items():
         show(title, measure(SearchedProgram(table, options.file.resolve().parent)))
     rows, ratios = report.figures.values(), ["grid / ours", "optuna / ours"]
     show("geometric mean", {name: statistics.geometric_mean(row[name] for row in rows) for name in ratios})
-    report.finish(options.json)
 
 
 if __name__ == "__main__":
