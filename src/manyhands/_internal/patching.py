@@ -6,6 +6,7 @@ are called through the slot that `nn.Module.compile` uses. No wrapper keeps its 
 
 import contextlib
 import functools
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from threading import get_ident
@@ -115,6 +116,15 @@ def skip_wrappers(module: nn.Module, asks: Callable[[nn.Module, bool], bool] | N
     return undo
 
 
+def can_skip_wrappers() -> bool:
+    """Return whether no other thread calls modules. Torch reads a module's slot twice, and fails if that was emptied
+    meanwhile.
+    """
+    if others := _calling_threads - {get_ident()}:
+        _calling_threads.difference_update(others - {thread.ident for thread in threading.enumerate()})
+    return _calling_threads <= {get_ident()}
+
+
 def get_wrapped_call(module: nn.Module) -> Callable[..., Any]:
     """Return what a call of ``module`` runs if it has no shortcut."""
     return _WRAPPED_CALL.__get__(module, _WrappedCall) or plain_call(module)
@@ -141,6 +151,7 @@ _skips: dict[int, Callable[[nn.Module, bool], bool]] = {}
 #: By the `id` of a module, what yields True for each of its next calls that skip all without asking.
 free_calls: dict[int, Iterator[bool]] = {}
 _NO_CALLS: Iterator[bool] = iter(())
+_calling_threads: set[int] = set()
 
 
 def _remove_handler(table: dict[int, list[Callable[..., Any]]], key: int, handle: Callable[..., Any]) -> None:
@@ -161,11 +172,12 @@ class _WrappedCall:
             return None
         if next(free_calls.get(key := id(module), _NO_CALLS), False):
             return None
+        _calling_threads.add(thread := get_ident())
         if key in _skips and _skips[key](module, is_grad_enabled()) and key not in handlers_in_replays:
             return None
         if key in _shortcuts and owner is not _WrappedCall and get_frame_compiler() is None:
             return _shortcuts[key]
-        is_replaying = get_ident() in replaying_threads and not is_profiling()
+        is_replaying = thread in replaying_threads and not is_profiling()
         if is_replaying and not handlers_in_replays:
             return None
         if key not in _handlers:
@@ -186,6 +198,7 @@ class _WrappedCall:
 
 
 def _route_calls(_: None) -> _WrappedCall:
+    _calling_threads.clear()
     return _WRAPPED_CALL
 
 

@@ -338,7 +338,7 @@ def test_a_bypass_empties_no_slot_that_another_thread_may_be_reading(monkeypatch
     monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
     layer, x = nn.Linear(4, 4).double(), torch.ones(4).double()
     with mh.accelerate(layer) as acceleration, ThreadPoolExecutor(1) as pool:
-        pool.submit(torch.no_grad()(lambda: layer(x))).result(HANG_GUARD_S)
+        assert pool.submit(getattr, layer, CALL_OVERRIDE).result(HANG_GUARD_S) is not None  # torch's first read
         assert list_bypassed(acceleration, lambda: layer(x).sum().backward(), 8)[-1]
         assert pool.submit(getattr, layer, CALL_OVERRIDE).result(HANG_GUARD_S) is not None
 

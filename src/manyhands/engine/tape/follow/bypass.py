@@ -10,16 +10,14 @@ their looks, and those that appear during a bypass are not even wrapped.
 """
 
 import dataclasses
-import itertools
-import operator
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from torch import is_grad_enabled, nn
 
-from manyhands._internal.patching import free_calls, handlers_in_replays, skip_wrappers
+from manyhands._internal.patching import can_skip_wrappers, skip_wrappers
 from manyhands.engine.tape.defer import cached_casts
 from manyhands.engine.tape.defer.costs import (
     ADOPTION_S,
@@ -32,6 +30,7 @@ from manyhands.engine.tape.defer.costs import (
     WRAPPER_S,
 )
 from manyhands.engine.tape.follow import interception, wrappers
+from manyhands.engine.tape.follow.free_calls import FreeCalls
 from manyhands.engine.tape.follow.step import FollowedStep, Scope
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.policy.backoff import RARE
@@ -51,8 +50,8 @@ MAX_BYPASS_FACTOR, MAX_FIRST_BYPASS = 8, 256
 COST_MARGIN = 3
 #: Between two backward passes, a bypass notices at most this many calls of the modules that begin rounds.
 MAX_NOTICED_CALLS = 8
-#: Noticing a call takes a twentieth of a small layer's time. After so many, a bypass lets so many pass after each.
-MAX_SINGLE_CALLS, FREE_CALLS = 1024, 256
+#: Noticing a call takes a twentieth of a small layer's time, so after this many a bypass grants `FreeCalls`.
+MAX_SINGLE_CALLS = 1024
 #: This many models in a row get a look of their own although none has gained.
 MAX_NEW_MODELS = 8
 #: The table of a stock module keeps no account. It saves the time of two layers or more.
@@ -61,8 +60,6 @@ _STEP = Scope.STEP
 
 #: The `id` of a module whose call has begun a round, and whether gradients were on.
 Entry = tuple[int, bool]
-#: A module's `free_calls`, and whether gradients were on before those.
-_FreeCalls = tuple[Iterator[bool], bool]
 
 
 @dataclass
@@ -121,8 +118,6 @@ class Bypass:
         self._modules: dict[int, weakref.ref[nn.Module]] = {}
         self._models: dict[int, int] = {}
         self._native_layers: set[int] = set()
-        #: The threads that have called any of them.
-        self._callers: set[int] = set()
         #: Since the last net gain: the models that were called, and the entries, each with whether it begins steps.
         self._called: set[int | None] = set()
         self._entries: dict[Entry, bool] = {}
@@ -137,9 +132,7 @@ class Bypass:
         self._length = self._left = self._noticed_calls = self._thread_id = 0
         #: The rounds that pay for its look.
         self._paying_length = 0
-        #: Those that have yet to be counted: by the `id` of a module, and of modules that are garbage.
-        self._free: dict[int, _FreeCalls] = {}
-        self._gone: list[_FreeCalls] = []
+        self._free = FreeCalls()
         self._reason: Reason = TOO_DIVIDED
         self._last_look = _Look(0.0)
         self._restore: dict[int, Callable[[], None]] = {}
@@ -158,7 +151,6 @@ class Bypass:
 
     def note_call(self, module: int) -> None:
         """Note that a wrapper has seen a call of the module with this `id`."""
-        self._callers.add(threading.get_ident())
         if (model := self._models.get(module)) not in self._called:
             self._called.add(model)
             self.end()
@@ -169,8 +161,7 @@ class Bypass:
         self._models.pop(module, None)
         self._native_layers.discard(module)
         self._called.discard(module)
-        if (free := self._take_free_calls(module)) is not None:  # counted later: a collection may come at any time
-            self._gone.append(free)
+        self._free.forget(module)
         for has_grad in False, True:
             self._entries.pop((module, has_grad), None)
         if restore := self._restore.pop(module, None):
@@ -303,11 +294,7 @@ class Bypass:
         self._called.update(map(self._models.get, entries))
         if not self._counts_steps:  # a training is no part of this bypass
             self._entries = {entry: is_step for entry, is_step in self._entries.items() if not is_step}
-        self._callers &= {thread.ident for thread in threading.enumerate()}
-        # Torch reads a module's slot twice, and fails if another thread has emptied it meanwhile.
-        if self._callers - {self._thread_id}:
-            return
-        for key, reference in self._modules.copy().items():
+        for key, reference in self._modules.copy().items() if can_skip_wrappers() else ():
             if self._models.get(key) in self._called and (module := reference()) is not None:
                 if key in entries:
                     self._restore[key] = skip_wrappers(module, self._notice_call)
@@ -324,40 +311,29 @@ class Bypass:
             self.end()
         elif self._counts_steps:
             self._noticed_calls += 1
-            if self._noticed_calls > MAX_NOTICED_CALLS:
+            if self._noticed_calls > MAX_NOTICED_CALLS and can_skip_wrappers():
                 self._restore.pop(key)()
                 if key not in self._native_layers:
                     self._restore[key] = skip_wrappers(module)
         else:
-            self._count_free_calls(self._take_free_calls(key))
-            self._add_calls(1, are_evaluations=not (has_grad or key in self._native_layers))
-            is_long = self._length - self._left > MAX_SINGLE_CALLS
+            calls, evaluations = self._free.collect(key)
+            self._add_calls(calls + 1, evaluations + (not (has_grad or key in self._native_layers)))
             if self._left <= 0:
                 self.end()
-            elif is_long and key not in self._native_layers and key not in handlers_in_replays:
-                free_calls[key] = calls = itertools.repeat(True, FREE_CALLS)
-                self._free[key] = calls, has_grad
+            elif self._length - self._left > MAX_SINGLE_CALLS and key not in self._native_layers:
+                self._free.grant(key, has_grad=has_grad)
         return self.is_active and key not in self._native_layers
 
     def count_calls(self) -> None:
         """Bring the statistics up to date with the calls that have passed unnoticed."""
-        for key in list(self._free):
-            self._count_free_calls(self._take_free_calls(key))
-        while self._gone:
-            self._count_free_calls(self._gone.pop())
+        calls, evaluations = self._free.collect_all()
+        if calls:
+            self._add_calls(calls, evaluations)
 
-    def _take_free_calls(self, key: int) -> _FreeCalls | None:
-        free_calls.pop(key, None)
-        return self._free.pop(key, None)
-
-    def _count_free_calls(self, free: _FreeCalls | None) -> None:
-        if free is not None:
-            self._add_calls(FREE_CALLS - operator.length_hint(free[0]), are_evaluations=not free[1])
-
-    def _add_calls(self, count: int, *, are_evaluations: bool) -> None:
-        self._store.statistics.torch_evaluations[self._reason] += count * are_evaluations
-        self._left -= count
-        self.times.count_rounds(count)
+    def _add_calls(self, calls: int, evaluations: int) -> None:
+        self._store.statistics.torch_evaluations[self._reason] += evaluations
+        self._left -= calls
+        self.times.count_rounds(calls)
 
     def count_pass(self) -> bool:
         """Note a backward pass during the bypass, or an update without one; return whether it is of its thread."""
@@ -401,7 +377,8 @@ class Bypass:
     def passes_models(self) -> bool:
         """Whether a model that appears now has to wait for the end of the bypass."""
         is_unpaid = self.is_active and self._length - self._left < self._paying_length
-        return is_unpaid and self._new_models > MAX_NEW_MODELS and self._thread_id == threading.get_ident()
+        is_own = self._thread_id == threading.get_ident()
+        return is_unpaid and is_own and self._new_models > MAX_NEW_MODELS and can_skip_wrappers()
 
     def pass_model(self, model: nn.Module, parts: Iterable[nn.Module]) -> None:
         """Hide a model that is being called, and its other modules, until the bypass has paid for its look."""
