@@ -25,7 +25,6 @@ import os
 import re
 import shlex
 import shutil
-import signal
 import statistics
 import subprocess
 import sys
@@ -172,7 +171,7 @@ def time_sweep(program: SearchedProgram, goal: float, seed: int) -> tuple[float,
                     record, last = read_record(trial), TrialMetric.parse(metric).read(trial)
                     if record and record.status == "done" and last and program.sign * last.value <= goal:
                         time_s = time.perf_counter() - began
-                        process.send_signal(signal.SIGKILL)
+                        process.terminate()  # after which it waits for its trials
                         return time_s, True
         if len(seen) < MAX_TRIALS:
             raise SystemExit(f"The sweep has failed:\n{(folder / 'sweep.log').read_text()[-3000:]}")
