@@ -118,6 +118,11 @@ def test_undrawable_points_are_dropped_and_counted():
     assert "4 values cannot be drawn" in render_chart_svg(logarithmic)
 
 
+def test_a_chart_of_points_draws_each_of_many():
+    points = tuple(Point(x, math.sin(x)) for x in range(100))
+    assert render_chart_svg(Chart("a", "a", "x", "y", (Series("a", points),), "points")).count("<use ") >= 100
+
+
 def test_empty_chart_shows_a_message():
     assert "There are no values to draw." in render_chart_svg(chart())
     assert "There are no values to draw." in render_chart_svg(chart(("a", [(1, math.nan)])))

@@ -17,6 +17,7 @@ from manyhands.scripts.sweep.folder import read_record
 from manyhands.scripts.sweep.metrics import TrialMetric
 from manyhands.scripts.sweep.optimizer import CandidateScore, TrialPruner, draw_values
 from manyhands.scripts.sweep.settings import name_trial
+from manyhands.scripts.sweep.summary import SweepSummary
 from tests.scripts.sweep.project import finish
 from tests.waiting import wait_until
 
@@ -48,6 +49,16 @@ def test_values_are_distinct_and_lie_in_their_ranges():
     assert all(0.99 <= float(x["beta"]) <= 0.999 and 1e-6 <= float(x["lr"]) <= 1 for x in drawn)
     assert 20 < sum(float(x["lr"]) < 1e-3 for x in drawn) < 40
     assert len(draw(make_space("n=1..3", "act=a,b"), 20, lambda _: 0.0)) == 6
+
+
+def test_the_page_of_a_search_has_a_chart_for_each_searched_setting():
+    summary = SweepSummary(["lr", "act", "data"], ["loss"])
+    for *values, loss in [("0.1", "a", "x", 1.0), ("0.01", "a", "x", 3.0), ("1e-3", "b", "y", 5.0)]:
+        summary.add(dict(zip(summary.names, values, strict=True)), [loss, 1.0])
+    by_rate, by_choice = summary.plot_search(0, make_space("lr=1e-6..1:log", "act=a,b"))
+    assert (by_rate.log_x, by_choice.log_x) == (True, False)
+    assert [row[:3] for row in by_rate.table()[1]] == [("data=x", 0.1, 1), ("data=x", 0.01, 3), ("data=y", 0.001, 5)]
+    assert [row[:3] for row in by_choice.table()[1]] == [("data=x", "a", 2), ("data=y", "b", 5)]
 
 
 def test_tpe_gathers_at_the_minimum_and_leaves_values_that_fail():

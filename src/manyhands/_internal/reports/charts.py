@@ -203,10 +203,12 @@ def _draw_numeric_chart(axes: Axes, chart: Chart, width: float, colors: Mapping[
             color = GRAY
         points = sorted(s.points, key=lambda p: p.x)
         xs, ys, errors = [p.x for p in points], [p.y for p in points], _compute_error_bars(points)
+        is_scatter = s.role == "measured" and chart.kind == "points"
+        is_dense = len(points) > MAX_POINTS_WITH_WHISKERS and not is_scatter
         plot_options: dict[str, Any] = {
             "label": _format_legend_label(s),
             "color": color,
-            "linestyle": _LINE_STYLES[s.role],
+            "linestyle": "none" if is_scatter else _LINE_STYLES[s.role],
         }
         if s.role in ("measured", "simulated"):
             hollow = s.role == "simulated" or style_index >= len(_MARKERS)
@@ -215,11 +217,9 @@ def _draw_numeric_chart(axes: Axes, chart: Chart, width: float, colors: Mapping[
                 "markerfacecolor": BACKGROUND_COLOR if hollow else color,
             }
             plot_options |= {"markeredgecolor": color if hollow else BACKGROUND_COLOR}
-            plot_options |= {"markevery": (i, len(points) // 8)} if len(points) > MAX_POINTS_WITH_WHISKERS else {}
-        if s.role == "measured" and chart.kind == "points":
-            plot_options["linestyle"] = "none"
+            plot_options |= {"markevery": (i, len(points) // 8)} if is_dense else {}
         axes.plot(xs, ys, **plot_options)
-        if len(points) > MAX_POINTS_WITH_WHISKERS:
+        if is_dense:
             band = [[p.low for p in points], [p.high for p in points]]
             axes.fill_between(xs, *np.array(band, float), color=color, alpha=0.16, linewidth=0)
         else:

@@ -228,6 +228,19 @@ class SweepReport:
         choice += f", one for each {' and '.join(self._sweep.per)}." if kind == "leading" else "."
         return plot_curves(metric.name, curves, choice * (count > len(curves)))
 
+    def _plot_settings(self, columns: Sequence[int]) -> list[Chart]:
+        if space := self._sweep.search:
+            candidates = self._summarize(self._compared, self._done)  # the summary may have only the leaders
+            return [chart for column in columns for chart in candidates.plot_search(column, space)]
+        has_means = bool(self._sweep.mean_over and self._compared)
+        plotted = self._summary if has_means else self._summarize(self._results.names, self._rows[:MAX_PAGE_ROWS])
+        charts = list(map(plotted.plot, columns))
+        if not has_means and len(self._rows) > MAX_PAGE_ROWS:
+            charts = [dataclasses.replace(x, title=f"{x.title}, in the first {MAX_PAGE_ROWS:,} trials") for x in charts]
+        if self._standings.mean_ranks and columns != [-1] and len(self._standings.contests) <= MAX_CONTEST_CHARTS:
+            charts[:1] = self._plot_contests(columns[0])
+        return charts
+
     def _plot_contests(self, column: int) -> Iterator[Chart]:
         """Yield a chart for each contest, since on one scale the differences between those would hide all others."""
         for contest in (x for x in self._standings.contests if x.ranking.settings[0].values):
@@ -244,18 +257,10 @@ class SweepReport:
         from manyhands._internal.reports.html import PageFrame, render_page  # imports NumPy, which starts threads
 
         sweep, results = self._sweep, self._results
-        has_means = bool(sweep.mean_over and self._compared)
-        plotted = self._summary if has_means else self._summarize(results.names, self._rows[:MAX_PAGE_ROWS])
-        if sweep.search:  # the summary may have only its leaders
-            plotted = self._summarize(self._compared, self._done)
         found = [metric for metric in results.metrics if metric.name in results.reader.sources]
         found.sort(key=lambda metric: metric.name != sweep.objective)
         columns = [results.metrics.index(metric) for metric in found] or [-1]
-        charts = list(map(plotted.plot, columns)) if self._done else []
-        if not has_means and len(self._rows) > MAX_PAGE_ROWS:
-            charts = [dataclasses.replace(x, title=f"{x.title}, in the first {MAX_PAGE_ROWS:,} trials") for x in charts]
-        if self._standings.mean_ranks and found and len(self._standings.contests) <= MAX_CONTEST_CHARTS:
-            charts[:1] = self._plot_contests(columns[0])
+        charts = self._plot_settings(columns) if self._done else []
         curves = list(filter(None, map(self._plot_curves, found)))
         trials, *summary = self._format_tables(MAX_PAGE_ROWS)
         command = CodeBlock(shlex.join(["-m"] * sweep.is_module + list(sweep.words)), "Each trial runs")

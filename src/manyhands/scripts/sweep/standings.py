@@ -109,6 +109,8 @@ class SweepStandings:
         if self.is_confirmed:
             seeds = f"{search.seed}={search.fresh_seeds[0]}..{search.fresh_seeds[-1]}"
             return [*lines, f"Only the search's leaders are compared, on {seeds}, by which they were not chosen."]
+        if not any(x.values for contest in self.contests for x in contest.ranking.settings):
+            return lines
         advice = " Add --confirm 5 to compare the leaders on fresh seeds." * (not search.fresh_seeds)
         return [*lines, f"A search favors lucky trials, so a leader's value is too good.{advice}"]
 

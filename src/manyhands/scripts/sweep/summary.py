@@ -14,9 +14,11 @@ from manyhands._internal.reports.table import Table
 from manyhands.scripts.sweep.curves import COUNT
 from manyhands.scripts.sweep.readings import MetricReading
 from manyhands.scripts.sweep.settings import Settings, format_settings
+from manyhands.scripts.sweep.space import SweepSpace
 
 #: Settings that are averaged over unless the user names others.
 _REPETITION = re.compile(r"(?i)(.*[_.-])?(seed|manualseed|fold|repeat|random.state)")
+_SPREAD_NOTE = "Each point is a mean, and its bar reaches one standard deviation to either side. "
 MAX_CHART_ROWS, MAX_CHART_SERIES, MAX_CHART_POINTS, MAX_CURVE_POINTS = 40, 7, 1000, 200
 
 
@@ -110,7 +112,7 @@ class SweepSummary:
         metric = self.columns[column]
         found = {key: group.moments[column] for key, group in self.groups.items() if group.moments[column].count}
         has_spread = any(x.std is not None for x in found.values())
-        note = "Each point is a mean, and its bar reaches one standard deviation to either side. " * has_spread
+        note = _SPREAD_NOTE * has_spread
         numbers = [{to_number(key[index]) for key in found} for index in range(len(self.names))]
         counts = [len(x) if all(map(math.isfinite, x)) else 0 for x in numbers]
         axis = counts.index(max(counts))
@@ -132,6 +134,26 @@ class SweepSummary:
             note += f"These are the {MAX_CHART_ROWS // 2} highest and lowest of {len(found):,}."
         rows = (_make_point(format_settings(dict(zip(self.names, key, strict=True))), found[key]) for key in ranked)
         return Chart(metric, title, "settings", metric, (Series(metric, tuple(rows)),), "points", note=note)
+
+    def plot_search(self, column: int, space: SweepSpace) -> Iterator[Chart]:
+        """Plot a column over each searched setting, with the mean of the candidates that have each value."""
+        metric, searched = self.columns[column], {x.name for x in space.ranges}
+        found = [(key, group.moments[column]) for key, group in self.groups.items() if group.moments[column].count]
+        note = "These candidates have run to their end, and differ in their other settings too. "
+        note += f"They are the first {MAX_CHART_POINTS:,}. " * (len(found) > MAX_CHART_POINTS)
+        for span in (x for x in space.ranges if x.name in self.names):
+            values: dict[str, dict[str, MetricMoments]] = defaultdict(lambda: defaultdict(MetricMoments))
+            for key, moments in found[:MAX_CHART_POINTS]:
+                settings = dict(zip(self.names, key, strict=True))
+                search = format_settings({name: x for name, x in settings.items() if name not in searched})
+                values[search or metric][settings[span.name]].add(moments.mean)
+            series = tuple(
+                Series(name, tuple(_make_point(to_number(x) if span.is_range else x, y) for x, y in own.items()))
+                for name, own in values.items()
+            )
+            title = f"{metric} by {span.name}"
+            spread = _SPREAD_NOTE * any(point.low is not None for x in series for point in x.points)
+            yield Chart(metric, title, span.name, metric, series, "points", span.is_logarithmic, note=note + spread)
 
 
 def plot_curves(metric: str, curves: Mapping[str, Sequence[Sequence[MetricReading]]], remark: str) -> Chart | None:
