@@ -1,6 +1,6 @@
 """Small loops that the engine can hardly replay, so they show what it costs.
 
-python benchmarks/scripts/unfit_loops.py NAME STEPS
+Its arguments are the name of a loop, and the number of steps.
 """
 
 import random
