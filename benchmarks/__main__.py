@@ -49,6 +49,7 @@ COMMANDS = {
     "pipeline_hosts": "hosts.pipeline",
     "host_gains": "hosts.gains",
     **{name: f"commands.{name}" for name in ("startup", "status", "chat_memory", "sweep_size", "sweep_start")},
+    "features": "commands.features",
     "script_workers": "commands.workers",
     "reading": "commands.user_files --rows 1000000",
 }

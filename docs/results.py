@@ -372,6 +372,14 @@ TABLES: dict[str, Callable[[], str]] = {
         {"a shell's loop": ("loop", TIME), "`xargs`": ("xargs", TIME), "`manyhands sweep`": ("ours", TIME)}
         | {"speed-up": ("loop / ours", RATIO), "against `xargs`": ("xargs / ours", RATIO)},
     ),
+    "searches": partial(
+        make_table,
+        "searches",
+        "program",
+        {"the grid": ("grid", TIME), "its good points": ("good points", with_unit("")), "Optuna": ("optuna", TIME)}
+        | {"`manyhands sweep`": ("ours", TIME), "speed-up": ("grid / ours", RATIO)}
+        | {"against Optuna": ("optuna / ours", RATIO)},
+    ),
     "sweep start": partial(
         make_table,
         "sweep_start",

@@ -97,7 +97,11 @@ FEATURES = {
         "make_models",
     ),
     "`export`": Feature(
-        "safetensors", f"{USUAL} export model.pt a.safetensors", "-m manyhands export run b", 1_000_000, "make_checkpoints"
+        "safetensors",
+        f"{USUAL} export model.pt a.safetensors",
+        "-m manyhands export run b",
+        1_000_000,
+        "make_checkpoints",
     ),
     **{
         f"unfit for a replay: {title}": Feature(
