@@ -11,7 +11,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, Self
 
-from manyhands._internal.reports.csv import format_csv
+from manyhands._internal.reports.csv import format_csv, format_csv_columns
 from manyhands.errors import ManyhandsError
 
 _NEGATIVE_NUMBER = re.compile(r"-(?:[1-9][0-9]{0,14}(?:\.[0-9]+)?|0\.0{0,4}[1-9][0-9]*)")
@@ -41,9 +41,7 @@ class AnswerSpool:
             rows = list(map(_flatten, answers))
             known = (list(row) for row in rows if "error" not in row)
             self._head = self._head or next(known, [])
-            text = (
-                json.dumps(rows) if has_errors else format_csv([], (list(map(_convert, x.values())) for x in rows))[2:]
-            )
+            text = json.dumps(rows) if has_errors else _format_rows(rows, self._head)
         else:
             text = "".join(json.dumps(answer) + "\n" for answer in answers)
         try:
@@ -63,7 +61,7 @@ class AnswerSpool:
         for size_B, has_errors in self._batches:
             text = self._file.read(size_B).decode()
             if adds_errors and has_errors:
-                text = format_csv([], ([_convert(row.get(key)) for key in head] for row in json.loads(text)))[2:]
+                text = _format_rows(json.loads(text), head)
             elif adds_errors:
                 csv.field_size_limit(max(csv.field_size_limit(), len(text)))
                 wider = io.StringIO(newline="")
@@ -78,6 +76,17 @@ def _flatten(answer: dict[str, Any]) -> dict[str, Any]:
         return answer
     chances = {f"probability_{name}": chance for name, chance in (answer["probabilities"] or {}).items()}
     return {key: value for key, value in answer.items() if key != "probabilities"} | chances
+
+
+def _format_rows(rows: Sequence[dict[str, Any]], head: Sequence[str]) -> str:
+    return format_csv_columns(_convert_column([row.get(key) for row in rows]) for key in head)
+
+
+def _convert_column(values: list[Any]) -> list[Any]:
+    kinds = set(map(type, values))
+    if kinds == {str}:  # mostly a few classes
+        return list(map({x: _convert(x) for x in set(values)}.__getitem__, values))
+    return values if kinds == {int} else list(map(_convert, values))
 
 
 def _convert(value: Any) -> Any:

@@ -23,6 +23,14 @@ def format_csv(head: Sequence[CellValue], rows: Iterable[Sequence[CellValue]]) -
     return escape_surrogates(buffer.getvalue())
 
 
+def format_csv_columns(columns: Iterable[Sequence[CellValue]]) -> str:
+    """Do the same for many rows without a header, which are given by column."""
+    buffer = io.StringIO(newline="")
+    escaped = (x if set(map(type, x)) <= {int, float} else map(_escape_cell, x) for x in columns)
+    csv.writer(buffer).writerows(zip(*escaped, strict=True))
+    return escape_surrogates(buffer.getvalue())
+
+
 def escape_surrogates(text: str) -> str:
     """Escape lone surrogates, which file names may contain."""
     return text.encode("utf-8", "backslashreplace").decode()

@@ -3,6 +3,7 @@
 import dataclasses
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -120,7 +121,7 @@ def _score_numbers(outputs: Iterator[tuple[Tensor, Tensor]], stored: StoredModel
 
 
 def _score_classes(outputs: Iterator[tuple[Tensor, Tensor]], names: Sequence[str], usual: str | None) -> Scores:
-    counts: dict[tuple[int, int], int] = {}
+    counts: Counter[tuple[int, int]] = Counter()
     loss, known = 0.0, 0
     for logits, target in outputs:
         if logits.dim() != 2 or logits.shape[1] < 2:
@@ -128,8 +129,7 @@ def _score_classes(outputs: Iterator[tuple[Tensor, Tensor]], names: Sequence[str
         is_known = target < logits.shape[1]  # any other class counts as a wrong answer
         loss += float(F.cross_entropy(logits[is_known].double(), target[is_known], reduction="sum"))
         known += int(is_known.sum())
-        for pair in zip(target.tolist(), logits.argmax(1).tolist(), strict=True):
-            counts[pair] = counts.get(pair, 0) + 1
+        counts.update(zip(target.tolist(), logits.argmax(1).tolist(), strict=True))
     classes = [*names, *map(str, range(len(names), 1 + max(answer for _, answer in counts)))]
     sizes, answered, total = [0] * len(classes), [0] * len(classes), sum(counts.values())
     for (row, column), count in counts.items():

@@ -192,7 +192,8 @@ def _tidy_quotes(data: bytes, separator: str, first_line: int, errors: dict[int,
     """Remove the spaces around quoted cells, and reject an open quote, after which pyarrow would silently join rows."""
     ends = rf"{separator}\n"
     tidy_cells = rf'\A(?:(?:"(?:[^"]|"")*"| *(?:[^" {ends}][^{ends}]*)?)[{ends}])*\z'
-    if pc.match_substring_regex(pa.scalar(data, pa.large_binary()), tidy_cells).as_py():
+    quoted = data[: data.find(b"\n", data.rfind(b'"')) + 1]  # often only the header
+    if pc.match_substring_regex(pa.scalar(quoted, pa.large_binary()), tidy_cells).as_py():
         return data
 
     line, counted = first_line, 0

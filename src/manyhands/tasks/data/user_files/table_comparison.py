@@ -75,7 +75,8 @@ def compare(
     encoder: TableEncoder, parsed: ParsedRows, differences: Differences, used: NDArray[np.intp] | None = None
 ) -> None:
     """Add how the readable rows differ from those of training; of these only the ``used`` ones, if they are given."""
-    rows = np.setdiff1d(np.arange(len(parsed.table.lines)) if used is None else used, list(parsed.errors))
+    rows = np.arange(len(parsed.table.lines)) if used is None else used
+    rows = rows[np.isin(rows, list(parsed.errors), invert=True)]
     if differences.are_familiar is not False:
         fields = list_fields(encoder.inputs, parsed.columns, rows)
         is_known = get_fingerprints(encoder.description).find(fields, TRAINED, TESTED)

@@ -268,17 +268,21 @@ def _iter_grids(
     line = 1
     for following in itertools.chain(blocks, [""]):
         errors: dict[int, str] = {}
-        grid, lines = split_cells(text, separator, first_line=line, errors=errors), text.split("\n")
+        grid = split_cells(text, separator, first_line=line, errors=errors)
+        may_have_blanks = text.startswith("\n") or text.endswith(" ") or "\n\n" in text or " \n" in text
+        lines = text.split("\n") if errors or may_have_blanks else []
         rest = "\n".join(lines[max(errors) - line :]) if errors and following else ""
         if len(rest) < _MAX_CELL and re.search(rf'(?<![^{separator}\n]) *"(?:[^"]++|"")*+\Z', rest):
             text += following  # the block ends inside quotes
             continue
-        rows = np.flatnonzero([bool(lines[number - line].strip(" ")) for number in grid.lines.tolist()])
+        rows = np.arange(len(grid.lines))
+        if lines:
+            rows = np.flatnonzero([bool(lines[number - line].strip(" ")) for number in grid.lines.tolist()])
         if separator == NO_SEPARATOR:
             rows = np.arange(len(grid.lines) if following else rows.max(initial=-1) + 1)
         by_row = {int(grid.lines.searchsorted(number, "right")) - 1: error for number, error in errors.items()}
         yield grid, rows, by_row, not following
-        text, line = following, line + len(lines) - 1
+        text, line = following, line + text.count("\n")
 
 
 def _iter_delimited(source: TableSource) -> Iterator[RawTable]:
@@ -296,7 +300,8 @@ def _iter_delimited(source: TableSource) -> Iterator[RawTable]:
             kept = drop_copies(grid, kept, first)
         while is_last and len(kept) > is_start and grid.widths[kept[-1]] == 1 and len(first.cells) > 2:
             kept = kept[:-1]
-        skipped = [row for row in grid.take_rows(np.setdiff1d(rows, kept)) if any(row.cells) and row != first]
+        dropped = grid.take_rows(np.setdiff1d(rows, kept, assume_unique=True))
+        skipped = [row for row in dropped if any(row.cells) and row != first]
         notes = [f"skipped as titles, notes or a repeated header: {format_lines(skipped)}"] if skipped else []
         if len(kept) or is_start:
             errors = find_misfits(grid, kept, first, separator)
