@@ -51,7 +51,6 @@ COMMANDS = {
     **{name: f"commands.{name}" for name in ("startup", "status", "chat_memory", "sweep_size", "sweep_start")},
     "features": "commands.features",
     "script_workers": "commands.workers",
-    "reading": "commands.user_files --rows 1000000",
 }
 #: The results behind the manual's first table, which have to come from one commit and one machine.
 HEADLINE = "applications", "trainings", "cores", "ddp_steps", "ddp_adapters"
@@ -68,7 +67,7 @@ QUICK_COMMANDS = {
     "steps": "engine.steps",
     "evaluations": "engine.evaluations --cases tabular",
     "exchange": "engine.steps --families gpt --candidates exchange,ddp",
-    "reading": "commands.user_files",
+    "features": "commands.features --only `mh.accelerate`",
 }
 
 

@@ -499,11 +499,13 @@ TABLES: dict[str, Callable[[], str]] = {
         "partition",
         {"eager": ("eager", TIME), "native": ("native", TIME), "speed-up": (divide("eager", "native"), RATIO)},
     ),
-    "reading": partial(
+    "features": partial(
         make_table,
-        "reading",
-        "reader",
-        {"time": ("seconds", TIME), "memory": ("peak_B", format_bytes)},
+        "features",
+        "feature",
+        {"the rival": ("plain", TIME), "manyhands": ("ours", TIME), "speed-up": (SPEEDUP, RATIO)}
+        | {"on the small input": (f"small, {SPEEDUP}", RATIO), "memory": (MEMORY, RATIO)}
+        | {"growth": (lambda x: f"{x['growth of time']:.1f}×, {x['growth of memory']:.1f}×", str)},
         is_sorted=False,
     ),
     "operators": partial(make_claims, *OPERATORS),

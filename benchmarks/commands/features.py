@@ -60,7 +60,9 @@ FEATURES = {
     "training: `mh.join` on two workers": Feature(
         "torchrun", f"{TORCHRUN} {DDP}", f"{RUN} {LOOP} join training {{n}} b", 2000
     ),
-    "training: `run` with DDP": Feature("torchrun", f"{TORCHRUN} {DDP}", f"{RUN} {DDP}", 2000),
+    "training: `run` with DDP": Feature(
+        "torchrun", f"{TORCHRUN} {DDP}", f"-m manyhands run --nproc-per-node 2 {DDP}", 2000
+    ),
     "evaluation: `accelerate`": compare_loops("evaluation", "plain", 7000, ACCELERATE),
     "loading: `accelerate`": compare_loops("loading", "plain", 15_000, ACCELERATE),
     "checkpoints: `worker.save`": compare_loops("checkpoints", "join", 1500),
