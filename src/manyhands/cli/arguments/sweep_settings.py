@@ -89,7 +89,7 @@ def _complete_search(search: SweepSpace, options: Mapping[str, Any]) -> SweepSpa
     return dataclasses.replace(
         search,
         sampler=sampler,
-        sampler_seed=options.get("sampler_seed", 0),
+        sampler_seed=options.get("sampler_seed", SweepSpace.sampler_seed),
         stops_early="stop_early" in options,
         seed=seed,
         fresh_seeds=[str(first + n) for n in range(confirmations)],

@@ -52,7 +52,7 @@ def add_options(parser: Parser) -> None:
     add_option(group, "--search", "NAME=RANGE", f"{ranges}; may be repeated", action="append")
     add_integer(group, "--trials", "how many choices to try (default: 20); a higher number extends a search")
     add_option(group, "--sampler", "NAME", "tpe, which learns from earlier trials (default), or random")
-    add_integer(group, "--sampler-seed", "the seed of those choices (default: 0)")
+    add_integer(group, "--sampler-seed", "the seed of those choices (default: 1)")
     add_switch(group, "--stop-early", "end the trials whose metric falls behind the others'")
     add_integer(group, "--confirm", "run the three leaders on so many fresh seeds, and name the best by those")
     group = parser.add_argument_group("results")

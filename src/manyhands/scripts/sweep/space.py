@@ -71,7 +71,7 @@ class SweepSpace:
     #: The number of candidates of each search.
     count: int
     sampler: str = SAMPLERS[0]
-    sampler_seed: int = 0
+    sampler_seed: int = 1  # with 0, three of the first four candidates happen to lie side by side
     stops_early: bool = False
     #: The setting that is the seed, and its values on which the leaders are confirmed.
     seed: str = ""
