@@ -33,10 +33,10 @@ COMMANDS = {
         for group, name in HELD_GROUPS
     },
     "steps": "engine.steps --seconds 4 --candidates loop,train,accelerate,replace,eager,ddp,compile --families "
-    "ppo,pinn,tabular,conv1d,encoder,resnet20,resnet18,mobilenet,cnn,gpt,unet,chain_perceptron,chain_cnn",
+    "ppo,pinn,tabular,conv1d,encoder,resnet20,resnet18,mobilenet,cnn,gpt,unet,our_perceptron,our_cnn",
     **{name: f"engine.{name}" for name in ("small_steps", "evaluations", "cores", "shortcuts", "installations")},
     "own_products": "engine.own_products",
-    "exchange": "engine.steps --seconds 4 --families ppo,tabular,gpt,chain_cnn --candidates exchange,gloo,ddp",
+    "exchange": "engine.steps --seconds 4 --families ppo,tabular,gpt,our_cnn --candidates exchange,gloo,ddp",
     **{name: f"operators.{name}" for name in ("convolution", "linear", "recurrent", "deadline")},
     **{name: f"workers.{name}" for name in ("collectives", "relaxed", "shares", "compression", "compressed_accuracy")},
     **{name: f"workers.{name}" for name in ("partitions", "tensor", "pipeline", "pretrained", "memory")},

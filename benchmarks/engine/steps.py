@@ -273,7 +273,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--verbose", action="store_true", help="print the report of mh.accelerate")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     if parser.parse_args().quick:
-        parser.set_defaults(rounds=1, families=["ppo", "chain_cnn"], candidates=[*OURS, "eager", "ddp"])
+        parser.set_defaults(rounds=1, families=["ppo", "our_cnn"], candidates=[*OURS, "eager", "ddp"])
     return parser.parse_args()
 
 

@@ -312,7 +312,7 @@ def mask_loss(model: Any, images: Tensor, masks: Tensor) -> Tensor:
     return F.binary_cross_entropy_with_logits(model(images), masks)
 
 
-def build_chain(name: str) -> nn.Module:
+def build_network(name: str) -> nn.Module:
     """Build one of manyhands' own networks for MNIST. It is imported late, since some benchmarks time that."""
     from manyhands.tasks import models
 
@@ -429,9 +429,9 @@ FAMILIES = {
     ),
     "unet": Family(title="U-Net", model=UNet, draw=draw_scans, batch_size=8, loss=mask_loss, optimizer=ADAMW),
     **{
-        f"chain_{name.partition('(')[0]}": Family(
+        f"our_{name.partition('(')[0]}": Family(
             title=f"our {title}",
-            model=partial(build_chain, name),
+            model=partial(build_network, name),
             draw=partial(draw_labeled, shape=(1, 28, 28), classes=10),
             batch_size=50,
             optimizer=partial(torch.optim.SGD, lr=0.01),

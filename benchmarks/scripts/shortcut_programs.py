@@ -309,7 +309,7 @@ def gate(x):
 
 
 PROGRAMS = {
-    **{FAMILIES[name].title: partial(train_family, name) for name in ("ppo", "pinn", "resnet20")},
+    **{FAMILIES[name].title: partial(train_family, name) for name in ("ppo", "pinn", "resnet20", "our_cnn")},
     "small perceptron": train_small,
     "small perceptron, own forward": lambda: classify(Functional(F.relu), 32, 16),
     "small perceptron, default device": train_with_default_device,

@@ -38,7 +38,7 @@ from benchmarks.harness import measure
 from benchmarks.harness.measure import Burst, CpuTime, PingPong, Round, Rounds, Spread, WorkerBursts
 from benchmarks.harness.reporting import Report, Target, arguments
 from benchmarks.literature.null_step import D1, null_worker
-from benchmarks.models.families import build_chain, draw_labeled
+from benchmarks.models.families import build_network, draw_labeled
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import ManyhandsError
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
@@ -108,7 +108,7 @@ def prepare(member: WorkerContext, text: str, model: str, batch: int) -> None:
     """Build and keep the step on this worker."""
     comm = member.comm
     torch.manual_seed(0)
-    _, worker = start_worker(comm, text, build_chain(model), "sgd(lr=0.01)")
+    _, worker = start_worker(comm, text, build_network(model), "sgd(lr=0.01)")
     batches = [draw_labeled(batch, shape=(1, 28, 28), classes=10) for _ in range(8)]
     shares = [[x.tensor_split(comm.size)[comm.rank] for x in whole] for whole in batches]
     batches, numbers = itertools.cycle([Batch(x, y, len(y), batch) for x, y in shares]), itertools.count()

@@ -1,25 +1,24 @@
-"""The native engine as a worker uses it: gradients are torch's up to rounding, by a chain or by the recorded step."""
+"""The native engine as a worker uses it: gradients are torch's up to rounding."""
 
 import logging
+import sys
 from functools import partial
 
 import pytest
 import torch
-from torch import fx, nn
+from torch import nn
 from torch.nn import functional as F
 from torch.nn.utils import parametrizations
 
 import manyhands as mh
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.engine import native as native_engine
-from manyhands.engine.chain.lowering import estimate_chain_gain, lower_model
 from manyhands.engine.kernels.bindings import library
-from manyhands.engine.native import NativeEngine, NativeStep, stop_native_engine
+from manyhands.engine.native import NativeEngine, stop_native_engine
 from manyhands.parallel.interfaces import Batch
 from manyhands.parallel.replica.data_replica import DataReplica
 from manyhands.tasks.models import factory, losses
 from manyhands.tasks.models.losses import CrossEntropy, SquaredError
-from tests.engine.test_lowering import Mnist
 from tests.torch_versions import needs_torchscript
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
@@ -48,12 +47,11 @@ class Run:
             self.model, optimizer, losses.build(loss), SingleCommunicator(), common=False, engine=engine, **options
         )
         torch.manual_seed(4)
-        self.losses, self.gradients, self.agreed = [], [], []
+        self.losses, self.gradients = [], []
         for one in batches:
             loss, _ = self.replica.gradients(one)
             self.losses.append(float(loss))
             self.gradients.append(torch.cat([p.grad for p in self.replica.pieces]))
-            self.agreed.append(self.replica._engine is not None and self.replica._engine.is_verified)
             for piece in self.replica.pieces:
                 self.replica.apply(piece, 0, piece.flat.numel())
             if between is not None:
@@ -63,14 +61,15 @@ class Run:
         stop_native_engine(self.model)
 
 
-def compare_with_eager(make, **options):
-    """The same steps by torch and by the native engine, which computes them all; near-ties are improbable."""
+def compare_with_eager(make, *, recorded=True, **options):
+    """The same steps by torch and by the native engine; near-ties are improbable."""
     eager, native = Run(make, "eager", **options), Run(make, "native", **options)
-    assert all(native.agreed)
+    assert bool(native.recorded) == recorded
     assert native.losses == pytest.approx(eager.losses, rel=1e-5)
     for mine, theirs in zip(native.gradients, eager.gradients, strict=True):
         assert float((mine - theirs).norm()) <= 1e-4 * float(theirs.norm())
     assert torch.equal(native.generator, eager.generator)
+    torch.testing.assert_close(native.model.state_dict(), eager.model.state_dict(), rtol=1e-4, atol=1e-6)
     return eager, native
 
 
@@ -140,12 +139,6 @@ def test_buffers_follow_the_batches_as_torchs_do(micro_batches):
         assert torch.allclose(mine, theirs, rtol=1e-4, atol=1e-6)
 
 
-def test_pytorch_mnist_example_matches_torch(monkeypatch):
-    monkeypatch.setattr(native_engine, "estimate_chain_gain", lambda *_: 2.0)  # its large layer would be recorded
-    batches = [batch(samples, (1, 28, 28), seed, classes=10) for seed, samples in enumerate((3, 3, 2))]
-    compare_with_eager(lambda: fx.symbolic_trace(Mnist()), loss=F.nll_loss, batches=batches)
-
-
 @pytest.mark.parametrize("name", ["cnn", "perceptron(hidden=20)", "logistic"])
 def test_builtin_networks_match_torch(name):
     batches = [batch(samples, (1, 28, 28), seed, classes=10) for seed, samples in enumerate((17, 17, 4))]
@@ -179,14 +172,30 @@ def test_frozen_shared_and_unused_parameters_match_torch():
     compare_with_eager(make, micro_batches=2)
 
 
-def test_batch_of_another_kind_falls_back_to_torch():
+def test_batch_of_another_kind_matches_torch():
     double = Batch(BATCHES[0].inputs, F.one_hot(BATCHES[0].target, CLASSES).float(), 9)
-    run, expected = (Run(mlp, engine, [BATCHES[0], double, BATCHES[1]]) for engine in ("native", "eager"))
-    assert all(run.agreed)
-    assert run.losses == pytest.approx(expected.losses, rel=1e-5)
+    compare_with_eager(mlp, batches=[BATCHES[0], double, BATCHES[1]])
 
 
-# -- what is no chain --------------------------------------------------------------------------------------------------
+def test_steady_steps_skip_the_python_of_stock_layers_and_keep_their_bits(monkeypatch):
+    def make():
+        return nn.Sequential(nn.Flatten(), *mlp(nn.Dropout(0.2)))
+
+    def count_calls(frame, event, _):
+        calls.append(event == "call" and frame.f_code is nn.Sequential.forward.__code__)
+
+    calls, batches = [], [batch(9, (3, 4), seed) for seed in range(20)]
+    sys.setprofile(count_calls)
+    try:
+        jumping = Run(make, "native", batches)
+    finally:
+        sys.setprofile(None)
+    monkeypatch.setattr(native_engine, "is_enabled", lambda _: False)
+    assert sum(calls) < 10
+    assert jumping.losses == Run(make, "native", batches).losses
+
+
+# -- models with more than layers --------------------------------------------------------------------------------------
 
 
 class Around(nn.Module):
@@ -230,64 +239,32 @@ def gathering(m, x):
     return mh.gather(m.body(x))
 
 
-OWN_FORWARD = "Around has its own forward, which must run in every step"
-REFUSED = {
-    "branch": (partial(Around, branching), OWN_FORWARD),
-    "mode": (partial(Around, by_mode), OWN_FORWARD),
-    "memory": (partial(Around, remembering), OWN_FORWARD),
-    "no gradients": (partial(Around, half_without_gradients), OWN_FORWARD),
-    "residual": (partial(Around, lambda m, x: x + m.body(x)), OWN_FORWARD),
-    "samples mixed": (partial(Around, lambda m, x: m.body(x) - x.mean(0)), OWN_FORWARD),
-    "norm": (lambda: mlp(nn.LayerNorm(32)), "layer_norm is not among the native layers"),
-    "all batches": (lambda: mlp(nn.BatchNorm1d(32, momentum=None)), "BatchNorm1d averages over all batches"),
-    "all workers": (lambda: mlp(nn.SyncBatchNorm(32)), "SyncBatchNorm looks at all workers' samples"),
-    "all workers' rows": (partial(Around, gathering), OWN_FORWARD),
-    "weight norm": (
-        lambda: nn.Sequential(parametrizations.weight_norm(nn.Linear(INPUTS, CLASSES))),
-        "ParametrizedLinear has its own weight",
-    ),
-    "module hook": (
-        partial(hooked, lambda m: m[0].register_forward_hook(lambda *_: None)),
-        "Linear has hooks",
-    ),
-    "gradient hook": (
-        partial(hooked, lambda m: m[2].register_full_backward_hook(lambda *_: None)),
-        "Linear has hooks",
-    ),
-    "parameter hook": (partial(hooked, lambda m: m[0].weight.register_hook(lambda g: 2 * g)), "0.weight has hooks"),
+MODELS = {
+    "branch": partial(Around, branching),
+    "mode": partial(Around, by_mode),
+    "memory": partial(Around, remembering),
+    "no gradients": partial(Around, half_without_gradients),
+    "residual": partial(Around, lambda m, x: x + m.body(x)),
+    "samples mixed": partial(Around, lambda m, x: m.body(x) - x.mean(0)),
+    "norm": lambda: mlp(nn.LayerNorm(32)),
+    "all batches": lambda: mlp(nn.BatchNorm1d(32, momentum=None)),
+    "all workers": lambda: mlp(nn.SyncBatchNorm(32)),
+    "all workers' rows": partial(Around, gathering),
+    "weight norm": lambda: nn.Sequential(parametrizations.weight_norm(nn.Linear(INPUTS, CLASSES))),
+    "module hook": partial(hooked, lambda m: m[0].register_forward_hook(lambda *_: None)),
+    "gradient hook": partial(hooked, lambda m: m[2].register_full_backward_hook(lambda *_: None)),
+    "parameter hook": partial(hooked, lambda m: m[0].weight.register_hook(lambda g: 2 * g)),
 }
 
 
-#: A backward hook wraps its module in custom autograd functions.
-CUSTOM_FUNCTION = REFUSED["gradient hook"][0]
+@pytest.mark.parametrize("name", MODELS)
+def test_a_model_is_recorded_unless_a_hook_sees_its_gradients(name):
+    compare_with_eager(MODELS[name], recorded=name not in ("gradient hook", "parameter hook"))
 
 
-def assert_no_chain(make, reason, caplog, *, recorded=True, **options):
-    """Assert torch's results up to rounding, and one note with the ``reason`` unless that is None."""
-    eager = Run(make, "eager", **options)
-    caplog.clear()
-    with caplog.at_level(logging.DEBUG, "manyhands.parallel.replica.verified_step"):
-        native = Run(make, "native", **options)
-    assert not any(native.agreed)
-    assert bool(native.recorded) == recorded
-    assert native.losses == pytest.approx(eager.losses, rel=1e-5)
-    for mine, theirs in zip(native.gradients, eager.gradients, strict=True):
-        assert float((mine - theirs).norm()) <= 1e-4 * float(theirs.norm())
-    assert torch.equal(native.generator, eager.generator)
-    torch.testing.assert_close(native.model.state_dict(), eager.model.state_dict(), rtol=1e-4, atol=1e-6)
-    notes = [r.getMessage() for r in caplog.records if r.name == "manyhands.parallel.replica.verified_step"]
-    assert [reason in note for note in notes] == [True] * (reason is not None)
-    return eager, native
-
-
-@pytest.mark.parametrize(("make", "reason"), REFUSED.values(), ids=REFUSED)
-def test_non_chain_model_is_recorded_and_the_reason_logged_once(make, reason, caplog):
-    assert_no_chain(make, reason, caplog, recorded=make not in (CUSTOM_FUNCTION, REFUSED["parameter hook"][0]))
-
-
-def test_a_model_in_float64_stays_with_torch(caplog):
+def test_a_model_in_float64_stays_with_torch():
     wide = [Batch(one.inputs.double(), one.target, one.count) for one in BATCHES]
-    assert_no_chain(lambda: mlp().double(), "not one float32 tensor", caplog, batches=wide, recorded=False)
+    compare_with_eager(lambda: mlp().double(), batches=wide, recorded=False)
 
 
 @pytest.mark.parametrize(
@@ -299,37 +276,28 @@ def test_a_model_in_float64_stays_with_torch(caplog):
     ],
     ids=named,
 )
-def test_a_loss_with_options_is_recorded(loss, caplog):
-    assert_no_chain(mlp, "has no native version", caplog, loss=loss)
+def test_a_loss_with_options_is_recorded(loss):
+    compare_with_eager(mlp, loss=loss)
 
 
-def test_batches_that_a_chain_cannot_compute_are_recorded(caplog):
+def test_probabilities_as_targets_are_recorded():
     probabilities = [Batch(b.inputs, F.one_hot(b.target, CLASSES).float(), b.count) for b in BATCHES]
-    assert_no_chain(mlp, None, caplog, batches=probabilities)
+    compare_with_eager(mlp, batches=probabilities)
 
 
-def test_ignored_label_falls_back_to_torch_for_one_batch():
+def test_an_ignored_label_in_one_batch_matches_torch():
     ignored = batch(seed=5)
     ignored.target[2] = -100
     compare_with_eager(mlp, batches=[*BATCHES, ignored, *BATCHES], loss=nn.CrossEntropyLoss())
 
 
-def test_a_convolution_that_is_too_large_is_recorded(caplog):
-    def make():
-        return nn.Sequential(nn.Conv2d(400, 2, 21, padding=10), nn.Flatten(), nn.Linear(8, CLASSES))
-
-    batches = [batch(2, (400, 2, 2), seed) for seed in range(2)]
-    assert_no_chain(make, "larger than the native kernels take", caplog, batches=batches)
-
-
-@pytest.mark.parametrize("between", [(), (nn.Softmax(1),)], ids=["chain", "recorded"])
-def test_single_sample_is_not_batch_normalized(between):
+def test_single_sample_is_not_batch_normalized():
     """As by torch: there is nothing to compare it with."""
     with pytest.raises(ValueError, match="more than 1 value per channel"):
-        Run(lambda: mlp(nn.BatchNorm1d(32), *between), "native", [BATCHES[0], batch(1)])
+        Run(lambda: mlp(nn.BatchNorm1d(32)), "native", [BATCHES[0], batch(1)])
 
 
-def test_a_sequence_with_other_layers_is_recorded(caplog):
+def test_a_sequence_with_other_layers_is_recorded():
     def make():
         return nn.Sequential(
             *(nn.Conv2d(3, 8, 3), nn.ReLU(), nn.GroupNorm(2, 8), nn.Dropout(0.2), nn.Conv2d(8, 9, 1), nn.Tanh()),
@@ -338,7 +306,7 @@ def test_a_sequence_with_other_layers_is_recorded(caplog):
 
     batches = [batch(samples, (3, 6, 6), seed) for seed, samples in enumerate((9, 9, 1, 5))]
     for micro_batches in (1, 2):
-        assert_no_chain(make, "group_norm is not among", caplog, batches=batches, micro_batches=micro_batches)
+        compare_with_eager(make, batches=batches, micro_batches=micro_batches)
 
 
 @pytest.mark.parametrize("register", ["register_forward_hook", "register_forward_pre_hook"])
@@ -358,46 +326,11 @@ def test_hooks_of_a_whole_sequence_are_called(register):
     assert sorted(calls) == sorted(expected)
 
 
-def test_a_program_that_disagrees_with_torch_is_given_up(caplog, monkeypatch):
-    right = NativeStep.__call__
-
-    def wrong(self, inputs, target, **options):
-        return right(self, inputs.flip(1), target, **options)
-
-    monkeypatch.setattr(NativeStep, "__call__", wrong)
-    assert_no_chain(mlp, "its gradients differ from torch's", caplog)
-
-
-@pytest.mark.parametrize(("samples", "threads", "is_chain"), [(9, 1, True), (9, 16, True), (20000, 16, False)])
-def test_a_chain_takes_only_the_batches_on_which_it_is_faster(samples, threads, is_chain, monkeypatch):
-    monkeypatch.setattr(
-        native_engine, "estimate_chain_gain", lambda layers, n, _: estimate_chain_gain(layers, n, threads)
-    )
-    run = Run(mlp, "native", [batch(samples)] * 2)
-    assert (run.agreed, run.recorded) == ([is_chain] * 2, 0 if is_chain else 2)
-
-
-def test_a_batch_has_the_same_program_whichever_comes_first(monkeypatch):
+def test_a_batch_has_the_same_gradients_whichever_comes_first():
     """A resumed run may begin with the short last batch of an epoch."""
-    monkeypatch.setattr(native_engine, "estimate_chain_gain", lambda layers, samples, threads: 5 / samples)
     forward, backward = (Run(mlp, "native", order, lr=0.0) for order in (BATCHES, BATCHES[::-1]))
-    assert forward.recorded == backward.recorded == 3
+    assert forward.recorded == backward.recorded == len(BATCHES)
     assert all(map(torch.equal, forward.gradients, backward.gradients[::-1]))
-
-
-@pytest.mark.parametrize(
-    ("name", "samples", "threads", "is_chain"),
-    [
-        ("perceptron", 100, 1, True),
-        ("perceptron(hidden=(1024, 1024))", 64, 1, False),
-        ("cnn", 50, 1, True),
-        ("cnn(batch_norm=True)", 50, 1, True),
-        ("cnn", 50, 8, False),
-    ],
-)
-def test_the_rule_prefers_a_chain_for_small_layers_on_few_threads(name, samples, threads, is_chain):
-    layers = lower_model(factory.build(name, inputs=(1, 28, 28), classes=10), torch.zeros(2, 1, 28, 28)).layers
-    assert (estimate_chain_gain(layers, samples, threads) > 1) == is_chain
 
 
 # -- the recorded step in a replica ------------------------------------------------------------------------------------
@@ -427,7 +360,7 @@ def test_a_buffer_that_appears_between_two_checks_is_found():
 
 
 @pytest.mark.parametrize("micro_batches", [1, 2])
-def test_a_step_that_falls_back_to_torch_leaves_no_stale_gradient(micro_batches, caplog):
+def test_a_step_that_falls_back_to_torch_leaves_no_stale_gradient(micro_batches):
     class Reverse(torch.autograd.Function):
         forward = staticmethod(lambda ctx, x: x.clone())
         backward = staticmethod(lambda ctx, gradient: -gradient)
@@ -436,15 +369,15 @@ def test_a_step_that_falls_back_to_torch_leaves_no_stale_gradient(micro_batches,
         module.passes = passes = getattr(module, "passes", 0) + 1
         return x if passes % 5 == 3 else Reverse.apply(module.body(x)) if passes % 5 == 0 else module.body(x)
 
-    assert_no_chain(partial(Around, vary), OWN_FORWARD, caplog, batches=BATCHES * 3, micro_batches=micro_batches)
+    compare_with_eager(partial(Around, vary), batches=BATCHES * 3, micro_batches=micro_batches)
 
 
 @pytest.mark.parametrize("micro_batches", [1, 3])
-def test_recorded_loss_may_return_its_own_count(micro_batches, caplog):
+def test_recorded_loss_may_return_its_own_count(micro_batches):
     def loss(outputs, target):
         return F.cross_entropy(outputs, target, reduction="sum", ignore_index=0), (target != 0).sum()
 
-    _, native = assert_no_chain(residual, OWN_FORWARD, caplog, loss=loss, micro_batches=micro_batches)
+    _, native = compare_with_eager(residual, loss=loss, micro_batches=micro_batches)
     assert native.recorded == micro_batches * len(BATCHES)
 
 

@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-import logging
+import itertools
 import random
 from concurrent.futures import ThreadPoolExecutor
 
@@ -128,19 +128,24 @@ def test_a_users_loop_learns_what_torch_learns(change, step):
     torch.testing.assert_close(native, eager, rtol=1e-4, atol=1e-5)  # float32 sums in another order
 
 
-@pytest.mark.parametrize("last", [(), (nn.Softplus(),)], ids=["chain", "recorded"])
+@pytest.mark.parametrize("first", [0, 1], ids=["own layer", "stock layers"])
 @pytest.mark.parametrize("change", [name for name in CHANGES if name != "strides"])
 @pytest.mark.covering
-def test_a_worker_follows_a_change_between_steps(change, last):
+def test_a_worker_follows_a_change_between_steps(change, first):
+    def build():
+        model = build_chain()
+        model[0] = nn.Identity() if first else model[0]
+        return model
+
     def train(engine):
-        steps = iter(range(len(BATCHES)))
+        steps = itertools.count()
         with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as stack:
 
             def between(model):
-                if next(steps) == 1:
+                if next(steps) == 7:  # by now tables skip the Python of stock layers
                     CHANGES[change](model, patch, stack)
 
-            return Run(lambda: build_chain(*last), engine, BATCHES, lr=0.5, between=between).model.state_dict()
+            return Run(build, engine, BATCHES * 3, lr=0.5, between=between).model.state_dict()
 
     torch.testing.assert_close(train("native"), train("eager"), rtol=1e-4, atol=1e-5)
 
@@ -184,7 +189,7 @@ def test_a_users_layer_runs_once_in_each_step(layer):
     assert native.recorded or layer is Clipped  # torch computes a step that changes parameters
 
 
-def test_a_subclass_that_only_builds_its_layers_is_a_chain():
+def test_a_subclass_that_only_builds_its_layers_is_recorded():
     class Network(nn.Sequential):
         name = "network"
 
@@ -201,19 +206,15 @@ def test_hooks_of_a_loss_are_called():
     loss = nn.CrossEntropyLoss()
     loss.register_forward_hook(lambda *args: 1.0001 * args[2])  # too little for the comparison of the first step
     native, eager = (Run(build_chain, engine, BATCHES, loss) for engine in ("native", "eager"))
-    assert not any(native.agreed)
     assert native.losses == pytest.approx(eager.losses, rel=1e-5)
 
 
-def test_a_setting_of_the_loss_that_changes_is_followed_with_one_note(caplog):
-    caplog.set_level(logging.INFO, "manyhands.engine.native")
-
+def test_a_setting_of_the_loss_that_changes_is_followed():
     def train(engine):
         loss = nn.CrossEntropyLoss()
         return Run(build_chain, engine, BATCHES, loss, between=lambda _: setattr(loss, "label_smoothing", 0.5)).losses
 
     assert train("native") == pytest.approx(train("eager"), rel=1e-5)
-    assert caplog.text.count("differs from the first step") == 1
 
 
 @pytest.mark.parametrize("create_graph", [False, True])

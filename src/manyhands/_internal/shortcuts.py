@@ -54,6 +54,7 @@ SHORTCUTS = (
     "layout",
     "winograd",
     "strided_products",
+    "pooled_gradients",
     "attention",
     "dead_rows",
     "zero_rows",

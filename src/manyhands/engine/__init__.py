@@ -2,7 +2,6 @@
 
 tape/          records a training step, and replays it as a native program or as CUDA graphs
 patches/       native updates, clipping and single layers, in the place of torch's
-chain/         runs a plain ``nn.Sequential`` without a recording
 operators/     the drop-in layers of ``mh.operators``
 kernels/       the C++ library and its bindings
 

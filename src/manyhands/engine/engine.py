@@ -17,12 +17,6 @@ if TYPE_CHECKING:
 ForwardWithLoss = Callable[[Any, Any], Any]
 
 
-class InformationalReason(str):
-    """A fallback reason from `WholeStep.prepare` that needs no warning: the engine has another way to speed up the
-    step.
-    """
-
-
 class WholeStep(Protocol):
     """The protocol of a callable that computes a batch's forward pass, loss and backward pass as one program."""
 
@@ -59,6 +53,8 @@ class Program:
     follower: Follower | None = None
     #: Runs the model's blocks instead, if a whole step is too large to record.
     blocks: NativeBlocks | None = None
+    #: Begins a step of the `follower` and calls the model with a tensor, in less time than the two take apart.
+    begin_and_call: Callable[[Tensor], Any] | None = None
 
 
 class Engine(ABC):

@@ -1,4 +1,4 @@
-"""Small typical user models that no native chain covers."""
+"""Small typical user models."""
 
 import torch
 from torch import nn

@@ -11,7 +11,6 @@ from torch.nn.utils import prune
 import manyhands as mh
 from manyhands._internal import timing
 from manyhands._internal.torch_compat.modules import call_override
-from manyhands.engine.chain.lowering import lower_model
 from manyhands.engine.kernels.bindings import library
 from manyhands.engine.operators import linear
 from manyhands.engine.operators.common.layer_calls import LayerCall
@@ -213,12 +212,6 @@ def chain():
     torch.manual_seed(0)
     return nn.Sequential(
         nn.Conv2d(1, 4, 3, padding=1), nn.Tanh(), nn.Flatten(), nn.Linear(256, 8), nn.Tanh(), nn.Linear(8, 10)
-    )
-
-
-def test_a_replaced_chain_is_still_one_native_program():
-    assert len(lower_model(mh.operators.replace(chain()), images()).layers) == len(
-        lower_model(chain(), images()).layers
     )
 
 

@@ -81,7 +81,7 @@ def force_choice(patch, pick):
 @pytest.mark.parametrize(
     ("name", "x_shape", "options"),
     [
-        *((f"winograd_{tile}", (5, 70, 13, 14), {}) for tile in ("2_3", "4_3", "2_5")),
+        *((f"winograd_{tile}", (5, 70, 13, 14), {}) for tile in ("2_3", "4_3", "2_5", "4_5")),
         ("winograd_strided_4_3", (3, 70, 37, 50), {"stride": 2}),
         *((f"winograd_row_{tile}", (5, 70, 203), {"dilation": 3}) for tile in ("5_2", "4_3", "3_4", "2_5")),
     ],

@@ -451,7 +451,6 @@ def train(comm: Communicator, strategy_text: str, spec: dict[str, Any]) -> dict[
     result["agreed"] = buffer_policy.synchronize_buffers(replica.places, comm, spec["buffers"])
     result["strides"] = [[list(p.stride()), list(p.grad.stride())] for p in model.parameters() if p.grad is not None]
     result["tied"] = len({p.data_ptr() for p in model.parameters()})
-    result["engine"] = replica._engine is not None and replica._engine.is_verified
     result["recorded"] = 0 if replica._follower is None else replica._follower.statistics.native_steps
     stop_native_engine(model)
     result["state"] = sum(s.values.numel() for s in replica.optimizer_state() if s.lo >= 0)

@@ -524,7 +524,7 @@ def test_on_the_native_engine_one_worker_is_plain_sgd_on_it_bit_for_bit(text, na
     spec = NATIVE[name] | {"micro_batches": 1}
     (mine,) = run(text, "single", 1, spec)
     theirs = plain(spec)
-    assert mine["engine"]
+    assert mine["recorded"]
     assert mine["losses"] == theirs["losses"]
     for a, b in zip(mine["parameters"][1:], theirs["parameters"], strict=True):
         assert torch.equal(a, b)
@@ -535,10 +535,10 @@ def test_on_the_native_engine_one_worker_is_plain_sgd_on_it_bit_for_bit(text, na
 @pytest.mark.parametrize(("text", "name"), [cell for text in STRATEGIES for cell in native(text)])
 def test_on_the_native_engine_three_workers_are_one_on_the_joined_batch(text, name, on):
     assert_joined(text, on, 3, NATIVE[name], tolerance=JOINED_NATIVE)
-    assert run(text, on, 3, NATIVE[name])[0]["engine"]
+    assert run(text, on, 3, NATIVE[name])[0]["recorded"]
 
 
-#: Models that are no chain. Batch sizes repeat, so that programs are replayed as well as recorded.
+#: Models with a forward of their own. Batch sizes repeat, so that programs are replayed as well as recorded.
 RECORDED = {
     name: problem(model, optimizer, loss, dtype="float32", engine="native", batches=(8, 8, 8, 5, 5, 8), **options)
     for name, (model, optimizer, loss, options) in {

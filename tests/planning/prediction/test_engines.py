@@ -40,7 +40,7 @@ def decided(task: Task, plan: Plan, **options):
 
 
 class Residual(nn.Module):
-    """Adds its input to its layer's output, which no chain does."""
+    """Adds its input to its layer's output."""
 
     def __init__(self, layer: nn.Module) -> None:
         super().__init__()
@@ -102,24 +102,11 @@ def test_auto_is_eager_for_scripted_modules():
 
 
 @needs_library
-def test_the_gain_of_a_chain_counts_the_samples_of_one_pass():
-    def find_gain(model, **plan):
-        task = Task(model=model, data="digits", batch_size=1024)
-        return engine_choice.find_chain_gain(
-            task, resolve_for_machine(task, Plan(threads=1, **plan)).plan, *build_model_and_data(task, None)
-        )
-
-    assert 1 < find_gain(build_perceptron(64), workers=1) < find_gain(build_perceptron(64), workers=2, micro_batches=4)
-    assert find_gain(MODELS["residual"](), workers=1) == 1
-
-
-@needs_library
-@pytest.mark.parametrize(("model", "is_chain"), [("residual", False), ("perceptron", True)])
-def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, monkeypatch):
+def test_a_step_from_tables_of_operators_has_the_engines_gain(monkeypatch):
     priced = SimpleNamespace(compute_s=1.0, seconds={"update": 0.25}, error_s=0.0, total_s=1.25, products_s=0.5)
     monkeypatch.setattr(sources, "_find_nearest_rows", lambda *_: ((), 1, 1))
     monkeypatch.setattr(sources.operator_tables, "estimate_step", lambda *_, **__: priced)
-    task = Task(model=MODELS[model](), data="digits")
+    task = Task(model=MODELS["residual"](), data="digits")
     given = PredictionContext(task, cluster.load("dgx_a100"), *build_model_and_data(task, None), False, None)
     eager, native = (
         sources.get_step_profile(
@@ -128,7 +115,7 @@ def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, m
         for name in ("eager", "native")
     )
     gain = eager.cost.compute_s / native.cost.compute_s
-    assert gain > sources.RECORDED_GAIN if is_chain else gain == pytest.approx(sources.RECORDED_GAIN)
+    assert gain == pytest.approx(sources.RECORDED_GAIN)
     assert (native.cost.update_s, native.spread) == (0.25, sources.GAIN_ERROR)
     assert f"{gain:.1f} times as fast as eager" in native.notes[0]
 
@@ -140,7 +127,7 @@ def test_products_gain_nothing_where_the_engine_calls_torchs_library(blocks, res
     monkeypatch.setattr(library, "has_faster_products", lambda: not shares_products)
     task = Task(model=MODELS["residual"](), data="digits")
     given = PredictionContext(task, cluster.load("dgx_a100"), *build_model_and_data(task, None), True, None)
-    gain = sources._estimate_engine_gain(given, resolve_for_machine(task, Plan(workers=1)).plan, product_share=0.75)
+    gain = sources._estimate_engine_gain(given, product_share=0.75)
     assert gain == pytest.approx(1 / (0.75 + 0.25 / rest_gain) if shares_products else rest_gain)
 
 
@@ -197,14 +184,10 @@ class Drawing(torch.nn.Module):
 
 def test_choice_preserves_the_model_and_random_state():
     model = Drawing()
-    task = Task(model=model, data="digits", epochs=20)
-    plan = resolve_for_machine(task, Plan(workers=1)).plan
-    _, splits = build_model_and_data(task, None)
     before = {name: x.clone() for name, x in model.state_dict().items()}
     calls, threads = model.calls, torch.get_num_threads()
     states = torch.get_rng_state(), random.getstate(), np.random.get_state()[1].copy()
     engine_choice.choose_engine(model)
-    engine_choice.find_chain_gain(task, plan, model, splits)
     assert torch.equal(states[0], torch.get_rng_state())
     assert states[1] == random.getstate()
     assert (states[2] == np.random.get_state()[1]).all()

@@ -90,6 +90,7 @@ class DataReplica(FlatModel):
     #: Calls a language model so that it skips the positions without a label.
     labeled_logits: LabeledLogits | None = None
     _native_blocks: NativeBlocks | None = None
+    _begin_and_call: Callable[[Tensor], Any] | None = None
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -181,6 +182,7 @@ class DataReplica(FlatModel):
         self.inference_model = program.answers or self.model
         self._follower = program.follower
         self._native_blocks = program.blocks
+        self._begin_and_call = program.begin_and_call if self._autocast is contextlib.nullcontext else None
         if program.wrap is not None:
             self._wrapped_forward = program.wrap(self._forward_unwrapped)
         if program.step is not None:
@@ -235,7 +237,7 @@ class DataReplica(FlatModel):
         if parameter.grad is not grad:
             self._raise_grad_replaced(parameter)
         self._whole_batch.begin(batch)
-        # A recorded step hands its gradients over early, and a chain does not.
+        # A recorded step hands its gradients over early, and a `WholeStep` does not.
         engine = self._engine if batch.count and (ready is None or self._follower is None) else None
         result = None if engine is None else self._compute_with_engine(engine, batch)
         is_overlapped = result is None and not self._whole_batch.is_used
@@ -350,7 +352,8 @@ class DataReplica(FlatModel):
                 else early_count
             )
             objective = _zero_if_weightless(result, count)
-            loss = objective.detach()
+            # A recorded step ends sooner if the loss is its only result.
+            loss = objective if last_pass is _ignore else objective.detach()
         else:
             total, counted = result
             count = 1.0 if counted is None else self._whole_batch.count(float(counted))
@@ -360,7 +363,7 @@ class DataReplica(FlatModel):
         if not self._whole_batch.is_used:  # otherwise gradients would be sent between the exchanges within backward
             last_pass(loss, count)
         self._backward(objective)
-        return loss, count
+        return loss.detach() if loss is objective else loss, count
 
     def _compute_loss_weight(self, inputs: Any, target: Any, samples: int) -> float:
         """Return the weight of these samples' mean loss when it is averaged with other workers or micro-batches."""
@@ -432,6 +435,8 @@ class DataReplica(FlatModel):
         if self._follower is not None and not (
             self._whole_batch.is_used or (self._engine and self._engine.is_comparing)
         ):
+            if self._begin_and_call is not None and self.loss is not None and type(inputs) is Tensor:
+                return self.loss(self._begin_and_call(inputs), target)
             self._follower.begin()
         with self._autocast():
             if self.loss is not None and self.labeled_logits is not None:

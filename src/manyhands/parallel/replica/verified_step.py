@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.comparison import StepResults, describe_difference
-from manyhands.engine.engine import InformationalReason, WholeStep
+from manyhands.engine.engine import WholeStep
 from manyhands.parallel.interfaces import Batch, slice_samples
 
 log = logging.getLogger(__name__)
@@ -80,10 +80,7 @@ class VerifiedStep:
         why = "" if self._is_prepared else self._step.prepare(batch.inputs)
         self._is_prepared = True
         if why:
-            if isinstance(why, InformationalReason):
-                self._disable(f"the model's step is recorded, since {why}", logging.DEBUG)
-            else:
-                self._disable(f"torch computes this model, since {why}")
+            self._disable(f"torch computes this model, since {why}")
             return None
         self._covers = all(id(p) in self._step.written for p in self._parameters)
         generator, buffers = torch.get_rng_state(), [buffer.clone() for buffer in self._step.changes]
@@ -120,7 +117,7 @@ class VerifiedStep:
         expected = StepResults({0: expected_loss.to(loss)}, {k: g for k, (_, g) in known.items()})
         return not describe_difference(actual, expected, rough_gradients=known)  # a step does not say where it has ties
 
-    def _disable(self, why: str, level: int = logging.WARNING) -> None:
+    def _disable(self, why: str) -> None:
         self.is_disabled = True
         if self._warns:
-            log.log(level, "engine=%s: %s", self._engine, why)
+            log.warning("engine=%s: %s", self._engine, why)

@@ -25,6 +25,8 @@ LossWeightFn = Callable[[Any], float]
 _CAUSAL_LM_SUFFIXES = ("ForCausalLM", "LMHeadModel")
 #: The attribute in which `observe_label_rule` stores its result, so that copies of the model have it too.
 _RULE_ATTRIBUTE = "_manyhands_label_rule"
+#: Python counts this many labels sooner than two calls of torch do.
+MAX_LISTED_LABELS = 256
 
 
 @dataclass(frozen=True, eq=False)
@@ -101,6 +103,9 @@ def compute_target_weight(target: Any, ignored: int, weights: Tensor | None) -> 
     if target.is_cuda and (labels := host_copies.find_host_copy(target)) is not None:
         target = labels
         weights = None if weights is None else host_copies.get_host_copy(weights)
+    if weights is None and target.dim() == 1 and target.shape[0] <= MAX_LISTED_LABELS:
+        listed = target.tolist()
+        return float(len(listed) - listed.count(ignored))
     return float(compute_label_weight(target, ignored, weights))
 
 

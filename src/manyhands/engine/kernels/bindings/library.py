@@ -20,7 +20,7 @@ from manyhands._internal.shortcuts import is_enabled
 
 FOLDER = system.NATIVE_FOLDER
 #: What ``mh_abi()`` must return. Raise both numbers with any change to an exported function's arguments or meaning.
-ABI = 19
+ABI = 20
 #: pip caches the wheels that it has built; without the last option it would install the same wheel without a library
 #: again. The source is named because the name alone is another project on PyPI.
 REINSTALL_HINT = "pip install again on the same clone or git URL, with --force-reinstall --no-deps --no-cache-dir"

@@ -18,7 +18,6 @@ The source lies in these folders, and includes name their files from here:
     simd        vectors, and functions on them
     kernels     the instructions of programs, and the optimizers' updates
     matmul, conv, recurrent     products, convolutions and recurrent layers, as instructions and as single calls
-    chain       the engine for plain chains of layers
 
 Before a change of the C++ source:
 
@@ -71,7 +70,7 @@ FLAGS = (
 #: Further flags of single sources. Clang would ignore a pragma.
 SOURCE_FLAGS = {"updates.cpp": ("-ffp-contract=off",)}
 #: The sources that take longest go first, so that no core is left alone with one at the end.
-_SLOWEST = ("winograd", "convolution", "chain", "channelwise", "map")
+_SLOWEST = ("winograd", "channelwise", "map")
 #: The build dependency where no other compiler works.
 ZIG = "ziglang>=0.17.1,<0.18"
 #: The exit status on which ``make`` installs zig and tries again.

@@ -33,9 +33,11 @@ BOX_FLOATS = 32_768
 MIN_PIXELS = 256
 MAX_PIXELS = 1024
 #: The outputs of a tile, by the kernel's size and stride for images, and by its size for sequences.
-IMAGE_TILES = {(3, 1): (2, 4), (5, 1): (2,), (3, 2): (4,)}
+IMAGE_TILES = {(3, 1): (2, 4), (5, 1): (2, 4), (3, 2): (4,)}
 SEQUENCE_TILES = {2: (5,), 3: (4,), 4: (3,), 5: (2,)}
-MAX_FILTER_POINTS = 36
+#: A strided tile has more points than its filters. The widest tiles are not compiled for scattering.
+STRIDED_FILTER_POINTS = 36
+WIDEST_TILE = 4, 5
 #: Transformed filters are shared if `MIN_SHARING_PARTS` parts need the same ones, of at most `MAX_SHARED_FLOATS`.
 MIN_SHARING_PARTS, MAX_SHARED_FLOATS = 4, 2**20
 #: Cycles for one vector that another core has written.
@@ -117,7 +119,8 @@ def list_choices(problem: ConvProblem, which: ConvPass) -> Iterator[KernelChoice
             yield from (_plan_winograd(problem, job, tile, scatters=False) for tile in _list_tiles(problem))
     if which is ConvPass.INPUT_GRADIENT and problem.y.kernel > 1 and _tiles_cover_inputs(problem):
         for job in _list_shares(problem, which, problem.output_pixels, max_parts=problem.batch):
-            yield from (_plan_winograd(problem, job, tile, scatters=True) for tile in _list_tiles(problem))
+            tiles = (tile for tile in _list_tiles(problem) if (tile, problem.x.kernel) != WIDEST_TILE)
+            yield from (_plan_winograd(problem, job, tile, scatters=True) for tile in tiles)
 
 
 def _vector_width() -> int:
@@ -194,7 +197,8 @@ def _plan_winograd(problem: ConvProblem, job: _JobShape, tile: int, *, scatters:
     kind = "_row" if y.kernel == 1 else "_strided" if x.stride > 1 else ""
     tile_height = 1 if y.kernel == 1 else tile
     points = ((tile_height - 1) * y.stride + y.kernel) * ((tile - 1) * x.stride + x.kernel)
-    filter_vectors = job.vectors * job.sources * min(points, MAX_FILTER_POINTS)
+    filter_points = STRIDED_FILTER_POINTS if kind == "_strided" else points
+    filter_vectors = job.vectors * job.sources * filter_points
     source_vectors = ceil_div(job.sources, width)
     # A span of a row holds as many interleaved tiles as the dilation.
     span = tile * x.dilation
@@ -212,7 +216,7 @@ def _plan_winograd(problem: ConvProblem, job: _JobShape, tile: int, *, scatters:
     repeats: float = 1 if keeps_filters else boxes
     cycles = job.estimate_products(boxes * max(tiles, 4) * points * (1 + SUM_OVERHEAD / job.sources))
     all_panels = ceil_div(PassShape.from_problem(problem, job.which).targets, job.panel_width) * problem.groups
-    shared = all_panels * min(points, MAX_FILTER_POINTS) * (job.sources * job.panel_width + 16)
+    shared = all_panels * filter_points * (job.sources * job.panel_width + 16)
     is_full = PassShape.from_problem(problem, job.which).targets % job.panel_width == 0
     is_repeated = job.parts >= MIN_SHARING_PARTS and job.which is not ConvPass.WEIGHT_GRADIENT
     if shared := shared * (is_full and is_repeated and shared <= MAX_SHARED_FLOATS):

@@ -55,14 +55,17 @@ MAX_ARENA_B = 2**20
 _MODULE, _X = w.argument(0), w.argument(1)
 
 
-def skip_stock_python(follower: Follower, module: nn.Module) -> contextlib.ExitStack | None:
-    """Let tables take the calls of ``module`` until the result is closed; return None if it is of another kind."""
+def is_small_stock_module(module: nn.Module) -> bool:
+    """Return whether tables can take the calls of ``module``."""
     parameters = list(module.parameters()) if is_stock_sequence(module) else []
     is_plain = all(is_parameter_type(type(p)) and is_plain_input(p) and p.dtype is torch.float32 for p in parameters)
     is_plain &= choose_backend(parameters).is_native
-    if not is_plain or not 0 < sum(p.nbytes for p in parameters) <= MAX_PARAMETERS_B:
-        return None
-    return add_shortcut(module, _StockCalls(follower, module).call)
+    return is_plain and 0 < sum(p.nbytes for p in parameters) <= MAX_PARAMETERS_B
+
+
+def skip_stock_python(follower: Follower, module: nn.Module) -> contextlib.ExitStack | None:
+    """Let tables take the calls of ``module`` until the result is closed; return None if it is of another kind."""
+    return add_shortcut(module, _StockCalls(follower, module).call) if is_small_stock_module(module) else None
 
 
 class _StockCalls:

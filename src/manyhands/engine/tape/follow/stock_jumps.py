@@ -1,7 +1,7 @@
 """Jumps over the calls of a stock module in a replayed step or region, wherever they come."""
 
 import collections
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from threading import get_ident
 from typing import Any
 
@@ -53,8 +53,11 @@ class _ModuleJumps:
         return guard
 
 
-def call_in_step(follower: Follower, module: nn.Module, x: Tensor) -> Any:
-    """Return ``module(x)``. A step has begun, or the call would begin one, unless another thread has come first."""
+def call_in_step(follower: Follower, module: nn.Module, x: Tensor, call: Callable[[Tensor], Any] | None = None) -> Any:
+    """Return ``module(x)``. A step has begun, or the call would begin one, unless another thread has come first.
+
+    Without a jump, ``call`` runs the module's Python. By default its wrappers do.
+    """
     with follower.lock:
         step, jumps = follower.step, follower.store.jumps.get(id(module))
         is_own = follower.thread_id == get_ident()
@@ -75,7 +78,8 @@ def call_in_step(follower: Follower, module: nn.Module, x: Tensor) -> Any:
                 break  # the module's own Python meets the cause, and raises it in torch's words
             if result is not None:
                 return result
-    return get_wrapped_call(module)(x) if place is None else _call_and_plan(follower, module, x, place)
+    call = call or get_wrapped_call(module)
+    return call(x) if place is None else _call_and_plan(follower, module, x, place, call)
 
 
 def _find_place(step: FollowedStep) -> Hashable:
@@ -90,7 +94,7 @@ def _count_other_calls(step: FollowedStep | None) -> int:
     return 0 if step is None else step.passed_calls + step.native_calls + step.torch_calls
 
 
-def _call_and_plan(follower: Follower, module: nn.Module, x: Tensor, place: Any) -> Any:
+def _call_and_plan(follower: Follower, module: nn.Module, x: Tensor, place: Any, call: Callable[[Tensor], Any]) -> Any:
     store, before, guard, is_due = follower.store, follower.step, None, False
     if (jumps := store.jumps.get(id(module))) and jumps.tables and any(map(has_call_hooks, module.modules())):
         store.jumps.pop(id(module), None)  # whose guards would keep the hooks alive, and all that those refer to
@@ -99,7 +103,7 @@ def _call_and_plan(follower: Follower, module: nn.Module, x: Tensor, place: Any)
         with without_function_modes():
             guard = jumps.find_guard(module)  # before the call, in which a hook may remove itself
     others = _count_other_calls(before)
-    result = get_wrapped_call(module)(x)
+    result = call(x)
     with follower.lock:
         step = follower.step
         if step is None or step.replay is None or step.replay not in store.steady or not follower.is_in_step:

@@ -106,7 +106,10 @@ class ParameterHooks:
 
     def plan_none(self) -> WalkerRow:
         """Return whether there surely is no hook."""
-        has_no_tables = w.yields(get_hook_tables, self._trained, [(None, None)] * len(self._trained))
+        has_no_tables = w.any_of(
+            w.yields(get_hook_tables, self._trained, [(None, None)] * len(self._trained)),
+            w.not_(w.call(any, w.each(any, w.each(get_hook_tables, self._trained)))),  # a removed hook leaves its table
+        )
         has_own_dtypes = w.yields(_get_grad_dtype, self._trained, [p.dtype for p in self._trained])
         return w.all_of(has_no_tables, has_own_dtypes, w.not_(w.call(any, self._node_tables)))
 

@@ -12,17 +12,15 @@ from typing import Any
 import torch
 from torch import nn
 
-from manyhands._internal.probe import preserve_generators, probe
+from manyhands._internal.probe import probe
 from manyhands.engine import engines
 from manyhands.engine.blocks import has_compiled_module
-from manyhands.engine.chain.lowering import estimate_chain_gain
-from manyhands.engine.chain.torch_functions import UnsupportedModel
 from manyhands.engine.kernels.bindings import library
-from manyhands.engine.native import NativeEngine, lower_step
+from manyhands.engine.native import NativeEngine
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.tasks.data import Splits
 from manyhands.tasks.models import losses
-from manyhands.training.plan import Plan, ResolvedPlan
+from manyhands.training.plan import Plan
 from manyhands.training.plan.engines import EAGER
 from manyhands.training.task import Task, format_spec
 
@@ -75,27 +73,6 @@ def choose_engine(model: nn.Module) -> EngineChoice:
     return EngineChoice(
         EAGER if NativeEngine().find_obstacle(model, None) or has_compiled_module(model) else NativeEngine.name
     )
-
-
-def find_chain_gain(task: Task, plan: ResolvedPlan, model: nn.Module, splits: Splits) -> float:
-    """Estimate the native engine's speed-up from running the model as a chain of layers instead of replaying a recorded
-    step. Return 1 if the model is not such a chain or would not be faster.
-    """
-    if (plan.shard or 0) > 1 or plan.mesh["tensor"] > 1:
-        return 1.0
-    with preserve_generators():
-        try:
-            lowered, _ = lower_step(model, losses.build(task.loss), _fetch_samples(splits)[0])
-        except UnsupportedModel:
-            return 1.0
-    return max(estimate_chain_gain(lowered.layers, count_pass_samples(task, plan, splits), plan.threads or 1), 1.0)
-
-
-def count_pass_samples(task: Task, plan: ResolvedPlan, splits: Splits) -> int:
-    """Return the most samples that a worker computes in one forward pass."""
-    batch_size = min(task.batch_size, len(splits.train))
-    replicas = 1 if plan.strategy.uses_whole_batch else plan.mesh["data"]
-    return -(-batch_size // (replicas * plan.micro_batches))
 
 
 def _fetch_samples(splits: Splits) -> tuple[Any, Any]:

@@ -44,7 +44,6 @@ from manyhands.engine.tape import MAX_IDLE_ARENA_B
 from manyhands.parallel.interfaces import Strategy
 from manyhands.parallel.partitions.common.single_rank import MockCommunicator
 from manyhands.parallel.partitions.pipeline.scheduling.schedule import PipelineAction, count_stage_peak_in_flight
-from manyhands.planning.prediction.auto.engine_choice import find_chain_gain
 from manyhands.planning.prediction.large.layout import PlanLayout, is_on_meta
 from manyhands.planning.prediction.memory import copies
 from manyhands.planning.prediction.memory.liveness import PassMemory, compute_peak_B, count_tree_B, trace_passes
@@ -239,8 +238,6 @@ class _MemoryEstimator:
         if self.cut.is_partitioned or runs_in_blocks(self.model):
             return self._replay_blocks(held, traced)
         checking = replay_run(replace(held, checked_B=part.gradients_B))
-        if find_chain_gain(self.task, self.plan, self.model, self.splits) > 1:
-            return checking
         arena_B = compute_peak_B((*traced.learning[0].forward, *traced.learning[0].backward))
         if arena_B <= MAX_IDLE_ARENA_B:
             return checking.with_mapping(arena_B)
@@ -253,7 +250,7 @@ class _MemoryEstimator:
         """Simulate a run in native blocks. A block's check adds its activations, and two copies of its gradients."""
         blocks = find_blocks([self.model])
         is_split = self.schedule is not None and self.schedule.splits_backward
-        if not blocks or is_split or find_chain_gain(self.task, self.plan, self.model, self.splits) > 1:
+        if not blocks or is_split:
             return replay_run(held)
         stages = range(self.schedule.stages if self.schedule is not None and self.pipelined else 1)
         activations_B = sum(compute_peak_B(traced.learning[s].forward) for s in stages)

@@ -169,8 +169,8 @@ def measure_idle_process(member: WorkerContext, *modules: str) -> dict[str, Any]
     previous_B = idle_B = _measure_resident_B()
     runners = dict(_KERNEL_RUNNERS)
     if library.load() is not None:
-        no_chain = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.LayerNorm(64), nn.GELU(), nn.Linear(64, 10))
-        runners[_RECORDING] = lambda: _train(member, no_chain, NativeEngine.name)
+        model = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.LayerNorm(64), nn.GELU(), nn.Linear(64, 10))
+        runners[_RECORDING] = lambda: _train(member, model, NativeEngine.name)
     kernels_B = {}
     for kind, step in runners.items():
         for _ in range(2):

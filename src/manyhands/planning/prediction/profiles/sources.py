@@ -23,7 +23,6 @@ from manyhands.planning.cluster import Cluster
 from manyhands.planning.cluster.measured import OperatorTime
 from manyhands.planning.prediction import operator_tables
 from manyhands.planning.prediction.analytic import data_sheet, operations
-from manyhands.planning.prediction.auto.engine_choice import find_chain_gain
 from manyhands.planning.prediction.context import PredictionContext
 from manyhands.planning.prediction.large.layout import is_on_meta
 from manyhands.planning.prediction.large.step import calculate_meta_profile
@@ -147,7 +146,7 @@ def _calculate_profile(context: PredictionContext, plan: ResolvedPlan, compute: 
             )
             update_s = data_sheet.estimate_operator_s(update, cluster.device)
     if plan.engine == "native" and compute == "operators":
-        gain = _estimate_engine_gain(context, plan, product_share=estimate.products_s / estimate.compute_s)
+        gain = _estimate_engine_gain(context, product_share=estimate.products_s / estimate.compute_s)
         points = [(samples, seconds / gain) for samples, seconds in points]
         spread = math.hypot(spread, GAIN_ERROR)
         notes.append(
@@ -172,10 +171,8 @@ def _calculate_profile(context: PredictionContext, plan: ResolvedPlan, compute: 
     )
 
 
-def _estimate_engine_gain(context: PredictionContext, plan: ResolvedPlan, *, product_share: float) -> float:
+def _estimate_engine_gain(context: PredictionContext, *, product_share: float) -> float:
     """Estimate the native engine's speed-up. Products gain nothing where it calls the same library as torch."""
-    if (chain_gain := find_chain_gain(context.task, plan, context.model, context.splits)) > 1:
-        return RECORDED_GAIN * chain_gain
     gain = BLOCK_GAIN if runs_in_blocks(context.model) else RECORDED_GAIN
     unchanged = product_share if context.here and not library.has_faster_products() else 0.0
     return 1 / (unchanged + (1 - unchanged) / gain)

@@ -9,7 +9,6 @@ Channels-last memory halves the time of a step on CPU: 2.7 ms instead of 5.2 ms 
 """
 
 from collections import OrderedDict
-from typing import ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -27,8 +26,6 @@ class ChannelsLast(nn.Module):
     the strides explicitly costs nothing, and puts all later layers on the channels-last path, whatever the layout of
     the weights.
     """
-
-    changes_layout_alone: ClassVar[bool] = True
 
     def forward(self, images: Tensor) -> Tensor:
         """Return ``(n, channels, height, width)`` with unchanged shape and values."""

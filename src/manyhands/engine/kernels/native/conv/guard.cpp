@@ -164,6 +164,7 @@ static void run_guarded(void (*winograd)(Thread, const Word *), Thread thread, c
 EXPORT_GUARDED(conv2d_winograd_2_3)
 EXPORT_GUARDED(conv2d_winograd_4_3)
 EXPORT_GUARDED(conv2d_winograd_2_5)
+EXPORT_GUARDED(conv2d_winograd_4_5)
 EXPORT_GUARDED(conv2d_winograd_strided_4_3)
 EXPORT_GUARDED(conv2d_winograd_row_5_2)
 EXPORT_GUARDED(conv2d_winograd_row_4_3)

@@ -1,14 +1,16 @@
-// The transforms of Winograd's convolution for tiles of N = 4 or 6 points, on vectors of channels.
+// The transforms of Winograd's convolution for tiles of N = 4, 6 or 8 points, on vectors of channels.
 //
-// They evaluate and interpolate polynomials at 0, ±p (, ±q) and infinity. Opposite points share the sums of their even
-// and odd powers. With fused multiply-adds any points cost the same, and ±5/8, ±3/2 round less than the usual ±1, ±2.
+// They evaluate and interpolate polynomials at 0, ±p (, ±q, ±r) and infinity. Opposite points share the sums of their
+// even and odd powers. With fused multiply-adds any points cost the same, and ±5/8, ±3/2 round less than ±1, ±2.
 #pragma once
 #include "conv/panel.h"
 
 namespace conv2d {
 
-// Point i is 0, p, −p (, q, −q), infinity. This is the size of the points 2·pair + 1 and 2·pair + 2.
-template <int N> constexpr float point(int pair) { return N == 4 ? 1.f : pair ? 1.5f : 0.625f; }
+// Point i is 0, p, −p (, q, −q, r, −r), infinity. This is the size of the points 2·pair + 1 and 2·pair + 2.
+template <int N> constexpr float point(int pair) {
+    return N == 4 ? 1.f : N == 6 ? (pair ? 1.5f : 0.625f) : 0.5f * (1 << pair);
+}
 
 // point^power for pair ≥ 0, and 1 for the point 0 (pair −1). SCALED divides by the distances to the other points.
 template <int N, bool SCALED> constexpr float factor(int pair, int power) {
@@ -34,7 +36,14 @@ template <int N> struct Spread {
     static constexpr int FROM = N, TO = N;
     INLINE void apply(const v *d, v *to) {
         if constexpr (N == 4) to[0] = d[2] - d[0], to[1] = d[2] + d[1], to[2] = d[2] - d[1], to[3] = d[3] - d[1];
-        else {
+        else if constexpr (N == 8) {
+            to[0] = d[6] - d[0] + 5.25f * (d[2] - d[4]), to[7] = d[7] - d[1] + 5.25f * (d[3] - d[5]);
+            UNROLL for (int pair = 0; pair < 3; pair++) {
+                const float p = point<N>(pair), sum = 5.25f - p * p, product = 1 / (p * p);  // of the other squares
+                const v even = d[6] - sum * d[4] + product * d[2], odd = d[5] - sum * d[3] + product * d[1];
+                to[2 * pair + 1] = even + p * odd, to[2 * pair + 2] = even - p * odd;
+            }
+        } else {
             constexpr float p = point<N>(0), q = point<N>(1), pp = p * p, qq = q * q;
             const v even_p = d[4] - qq * d[2], odd_p = d[3] - qq * d[1];
             const v even_q = d[4] - pp * d[2], odd_q = d[3] - pp * d[1];

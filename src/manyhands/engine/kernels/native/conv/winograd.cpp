@@ -41,6 +41,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
     static constexpr int M = F::M, R = F::R, N = F::N, S = F::STRIDE, FILTER_N = F::Filter::TO;
     static constexpr int MY = IS_SEQUENCE ? 1 : M, RY = IS_SEQUENCE ? 1 : R, NY = IS_SEQUENCE ? 1 : N;
     static constexpr int POINTS = NY * N, FILTER_POINTS = (IS_SEQUENCE ? 1 : FILTER_N) * FILTER_N, TAPS = RY * R;
+    static constexpr bool CAN_SCATTER = !IS_SEQUENCE && N != 8;
     static constexpr Index SOURCES = 32;  // filters are reordered for so many source channels at a time
     template <class T> using Vertical = std::conditional_t<IS_SEQUENCE, Identity, T>;
 
@@ -300,7 +301,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
             }
         }
         if (pass != WEIGHT_GRADIENT && !scatters) write_targets(box, lanes);
-        if constexpr (!IS_SEQUENCE)
+        if constexpr (CAN_SCATTER)
             if (scatters) scatter_targets(box, lanes);
     }
 
@@ -328,7 +329,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
             for (Index p = first_panel(); p < last_panel(); p++) {
                 const Box box = box_at(b);
                 if (begins_group(p) && !scatters) read_sources<typename F::Inputs>(box, get_group(p));
-                if constexpr (!IS_SEQUENCE)
+                if constexpr (CAN_SCATTER)
                     if (begins_group(p) && scatters) read_sources<typename F::OutputGradient>(box, get_group(p));
                 compute_panel(b, box, p);
             }
@@ -340,6 +341,7 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
 EXPORT_CONV2D(conv2d_winograd_2_3, Winograd<Plain<2, 3>>)
 EXPORT_CONV2D(conv2d_winograd_4_3, Winograd<Plain<4, 3>>)
 EXPORT_CONV2D(conv2d_winograd_2_5, Winograd<Plain<2, 5>>)
+EXPORT_CONV2D(conv2d_winograd_4_5, Winograd<Plain<4, 5>>)
 EXPORT_CONV2D(conv2d_winograd_strided_4_3, Winograd<Strided>)
 EXPORT_CONV2D(conv2d_winograd_row_5_2, Winograd<Plain<5, 2>, true>)
 EXPORT_CONV2D(conv2d_winograd_row_4_3, Winograd<Plain<4, 3>, true>)

@@ -2,7 +2,7 @@
 #define DEFINES_RUNTIME
 #include "runtime/team.h"
 
-EXPORT int mh_abi() { return 19; }
+EXPORT int mh_abi() { return 20; }
 EXPORT int mh_width() { return W; }
 EXPORT void mh_use_openmp(const OpenMP *runtime) { openmp = *runtime; }
 

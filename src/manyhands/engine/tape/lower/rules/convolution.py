@@ -7,7 +7,7 @@ import contextlib
 import enum
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import torch
@@ -22,6 +22,7 @@ from manyhands.engine.tape.ir.sizes import divide_evenly, divide_up, get_hint, i
 from manyhands.engine.tape.lower.builder import MIN_PARALLEL_FLOPS, Builder, require
 from manyhands.engine.tape.lower.rules import patches
 from manyhands.engine.tape.lower.rules.patches import to_matrix
+from manyhands.engine.tape.lower.rules.pooled import PooledGradient, find_pooled_gradient
 from manyhands.engine.tape.lower.rules.products import emit_product
 
 CHANNELS_LAST = get_channels_last_order(4)
@@ -56,6 +57,8 @@ class _ConvGeometry:
     problem: ConvProblem
     first_taps: tuple[int, int]
     flops: int
+    #: In a backward pass, the outputs' gradient before it was unpooled.
+    pooled: PooledGradient | None = None
 
     @classmethod
     def of(cls, x: View, weight: View, y: View, *, settings: Sequence[Sequence[int]], groups: int) -> _ConvGeometry:
@@ -195,6 +198,10 @@ def _emit_pass(
         weight_channels_last=not weight.is_dense(),
         threads=builder.threads if sizes_change or layer.flops >= MIN_PARALLEL_FLOPS else 1,
     )
+    # Where the script sees the inputs' gradient, an infinite term must not spread to its neighbors.
+    if layer.pooled and guard is None and layer.pooled.pays(_get_planned(problem), which):
+        layer.pooled.emit_pass(builder, problem, which, x, weight, _get_strides(x))
+        return
 
     def add_plan(choice: scheduling.KernelChoice) -> View:
         fitted = _fit_schedule(problem, which, choice.name, choice.schedule) if sizes_change else choice.schedule
@@ -323,8 +330,11 @@ def lower_convolution_backward(
         gradient = builder.dense(gradient, CHANNELS_LAST)
     inputs, outputs = (gradient, x) if options.transposed else (x, gradient)
     layer = _ConvGeometry.of(inputs, weight, outputs, settings=settings, groups=options.groups)
+    if not options.transposed:
+        layer = replace(layer, pooled=find_pooled_gradient(builder, gradient))
     if of_bias is not None:
-        builder.assign_sum(of_bias.unsqueeze(0, 2, 3), gradient, over=gradient)
+        terms = layer.pooled.values if layer.pooled else gradient
+        builder.assign_sum(of_bias.unsqueeze(0, 2, 3), terms, over=terms)
     # The inputs' gradient comes last, since the next instruction reads it.
     for out in _to_images([of_weight]):
         _emit_weight_gradient(builder, layer, x=inputs, gradient=outputs, out=out)

@@ -193,6 +193,11 @@ def _describe_axes(
     return axes if ndim == 2 else [ResamplingAxis(Resampling.NEAREST, 1, 1), *axes]
 
 
+def describe_max_pool(x: View, y: View, options: Sequence[Any]) -> list[ResamplingAxis]:
+    """Return the axes of ``aten.max_pool2d_with_indices``."""
+    return _describe_axes(_describe_max_pool, x, y, options)
+
+
 def _emit_resampling(builder: Builder, x: View, y: View, axes: Sequence[ResamplingAxis]) -> None:
     rows, columns = (axis.list_taps(builder) for axis in axes)
     require(rows.longest * columns.longest <= MAX_WINDOW_SIZE)
