@@ -62,7 +62,7 @@ CASES = {
     "layout": FAMILIES["resnet20"].title,
     "winograd": FAMILIES["resnet20"].title,
     "strided_products": "wide strided convolution",
-    "pooled_gradients": FAMILIES["our_cnn"].title,
+    "pooled_convolutions": FAMILIES["our_cnn"].title,
     "attention": "encoder of padded texts",
     "dead_rows": "encoder of padded texts",
     "zero_rows": "word model, ignored labels",

@@ -177,22 +177,46 @@ def test_batch_of_another_kind_matches_torch():
     compare_with_eager(mlp, batches=[BATCHES[0], double, BATCHES[1]])
 
 
-def test_steady_steps_skip_the_python_of_stock_layers_and_keep_their_bits(monkeypatch):
-    def make():
-        return nn.Sequential(nn.Flatten(), *mlp(nn.Dropout(0.2)))
+STOCK = {
+    "one table": (lambda: nn.Sequential(nn.Flatten(), *mlp()), (3, 4), LOSS),
+    "images": (lambda: factory.build("cnn", inputs=(3, 4, 4), classes=CLASSES), (3, 4, 4), F.cross_entropy),
+    "dropout": (lambda: nn.Sequential(nn.Flatten(), *mlp(nn.Dropout(0.2))), (3, 4), LOSS),
+    "another loss": (mlp, (INPUTS,), SquaredError()),
+}
 
+
+@pytest.mark.parametrize(("make", "shape", "loss"), STOCK.values(), ids=STOCK)
+def test_steady_steps_skip_the_python_of_stock_layers_and_keep_their_bits(make, shape, loss, monkeypatch):
     def count_calls(frame, event, _):
         calls.append(event == "call" and frame.f_code is nn.Sequential.forward.__code__)
 
-    calls, batches = [], [batch(9, (3, 4), seed) for seed in range(20)]
+    calls, batches = [], [batch(4 if seed == 25 else 9, shape, seed) for seed in range(40)]
     sys.setprofile(count_calls)
     try:
-        jumping = Run(make, "native", batches)
+        fast = Run(make, "native", batches, loss, lr=0.01)
     finally:
         sys.setprofile(None)
     monkeypatch.setattr(native_engine, "is_enabled", lambda _: False)
-    assert sum(calls) < 10
-    assert jumping.losses == Run(make, "native", batches).losses
+    plain = Run(make, "native", batches, loss, lr=0.01)
+    assert sum(calls) < 16
+    assert (fast.losses, fast.recorded) == (plain.losses, len(batches))
+    assert all(map(torch.equal, fast.gradients, plain.gradients))
+    assert fast.replica.checked_passes == plain.replica.checked_passes
+
+
+@pytest.mark.parametrize("first", [nn.Tanh(), nn.Linear(INPUTS, INPUTS).requires_grad_(False)], ids=["tanh", "frozen"])
+def test_a_layer_before_the_program_runs_in_every_step(first):
+    compare_with_eager(lambda: nn.Sequential(first, *mlp()), batches=[batch(seed=seed) for seed in range(12)])
+
+
+def test_late_labels_that_are_all_ignored_count_nothing_and_a_wrong_one_is_named():
+    odd = batch()
+    odd.target.fill_(-100)
+    native, eager = (Run(mlp, engine, [*BATCHES[:1] * 10, odd, BATCHES[1]]) for engine in ("native", "eager"))
+    assert native.losses == pytest.approx(eager.losses, rel=1e-5)
+    odd.target.fill_(CLASSES)
+    with pytest.raises(IndexError, match="Target 5 is out of bounds"):
+        Run(mlp, "native", [*BATCHES[:1] * 10, odd])
 
 
 # -- models with more than layers --------------------------------------------------------------------------------------

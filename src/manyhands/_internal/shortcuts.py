@@ -54,7 +54,7 @@ SHORTCUTS = (
     "layout",
     "winograd",
     "strided_products",
-    "pooled_gradients",
+    "pooled_convolutions",
     "attention",
     "dead_rows",
     "zero_rows",

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 if TYPE_CHECKING:
     from manyhands.engine.blocks import NativeBlocks
     from manyhands.engine.tape.follow.follower import Follower
+    from manyhands.engine.tape.follow.stock_steps import StockSteps
 
 #: Model and loss in one call: from inputs and target to what the loss returns.
 ForwardWithLoss = Callable[[Any, Any], Any]
@@ -53,8 +54,8 @@ class Program:
     follower: Follower | None = None
     #: Runs the model's blocks instead, if a whole step is too large to record.
     blocks: NativeBlocks | None = None
-    #: Begins a step of the `follower` and calls the model with a tensor, in less time than the two take apart.
-    begin_and_call: Callable[[Tensor], Any] | None = None
+    #: Skips the Python of the `follower`'s steps.
+    stock_steps: StockSteps | None = None
 
 
 class Engine(ABC):

@@ -12,11 +12,11 @@ import contextlib
 import functools
 import logging
 import weakref
-from collections.abc import Callable
 from typing import Any, ClassVar, Self
 
 import torch
-from torch import Tensor, nn
+from torch import nn
+from torch.nn import functional as F
 
 from manyhands._internal.shortcuts import is_enabled
 from manyhands.engine.blocks import NativeBlocks, has_compiled_module, stop_blocks
@@ -27,8 +27,9 @@ from manyhands.engine.tape.follow import support
 from manyhands.engine.tape.follow.follower import Follower
 from manyhands.engine.tape.follow.single_calls.products import find_unhooked_gradient
 from manyhands.engine.tape.follow.stock_calls import is_small_stock_module
-from manyhands.engine.tape.follow.stock_jumps import call_in_step
+from manyhands.engine.tape.follow.stock_steps import StockSteps
 from manyhands.engine.tape.replay.gradients import GradientBuffers
+from manyhands.tasks.models.losses import CrossEntropy
 from manyhands.tasks.models.pretrained import is_pretrained
 
 log = logging.getLogger(__name__)
@@ -65,16 +66,11 @@ class NativeEngine(Engine):
         cleanup.enter_context(use_native_layers(model))
         if follower is None:
             return Program(model)
-        jump = _make_jump(follower, model) if is_small_stock_module(model) and is_enabled("stock_jumps") else None
-        return Program(model, answers=NativeEvaluator(model, blocks), follower=follower, begin_and_call=jump)
-
-
-def _make_jump(follower: Follower, model: nn.Module) -> Callable[[Tensor], Any]:
-    def call(x: Tensor) -> Any:
-        follower.begin()
-        return model(x)
-
-    return lambda x: call_in_step(follower, model, x, call)
+        steps = None
+        if is_small_stock_module(model) and is_enabled("stock_jumps"):
+            is_plain = loss is F.cross_entropy or (type(loss) is CrossEntropy and loss.ignore_index is None)
+            steps = StockSteps(follower, model, has_plain_loss=is_plain)
+        return Program(model, answers=NativeEvaluator(model, blocks), follower=follower, stock_steps=steps)
 
 
 def open_cleanup(model: nn.Module) -> contextlib.ExitStack:

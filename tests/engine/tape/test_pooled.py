@@ -1,4 +1,4 @@
-"""The gradients of a convolution before a max pooling, computed from the pooled gradient, are those of float64."""
+"""A convolution that is joined with the max pooling behind it gives the results and gradients of float64."""
 
 import pytest
 import torch
@@ -15,6 +15,7 @@ pytestmark = needs_library
 
 ORDERS = {
     "relu first": lambda y, pool: pool(y.relu()),
+    "relu in place": lambda y, pool: pool(y.relu_()),
     "relu last": lambda y, pool: pool(y).relu(),
     "no relu": lambda y, pool: pool(y),
 }
@@ -38,7 +39,7 @@ def list_kernels(function, tensors, **options):
 
 def take_every_pass(patch):
     patch.setattr(convolution, "is_enabled", lambda name: name != "winograd")
-    patch.setattr(pooled.PooledGradient, "pays", lambda *_: True)
+    patch.setattr(pooled.Pooled, "pays", lambda *_: True)
     patch.setattr(convolution, "MIN_PARALLEL_FLOPS", 0)
     patch.setattr("manyhands.engine.tape.lower.builder.MIN_PARALLEL_FLOPS", 1)
 
@@ -72,6 +73,18 @@ def test_any_block_matches_float64(block, strides, threads):
 def test_a_small_layer_never_unpools_its_gradient(order):
     names = list_kernels(*build_block((25, 16, 14, 14), (32, 16, 5, 5), order, padding=2))
     assert (names.count("conv2d_pooled"), names.count("max_pool_backward")) == (2, 0)
+
+
+@pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.parametrize(("inputs", "outputs", "stride"), [(1, 16, 1), (3, 6, (2, 1)), (4, 41, 1)])
+def test_a_first_layer_never_writes_its_unpooled_result(order, inputs, outputs, stride):
+    function, tensors = build_block((5, inputs, 13, 18), (outputs, inputs, 5, 3), order, padding=(2, 0), stride=stride)
+    tensors[0].requires_grad_(False)
+    assert_lowered(function, *tensors)
+    tensors[0][1, 0, 4, 4] = torch.nan
+    function = torch.no_grad()(function)
+    assert_lowered(function, *tensors)
+    assert [name for name in list_kernels(function, tensors) if "pool" in name or "conv" in name] == ["conv2d_pooled"]
 
 
 @pytest.mark.parametrize(

@@ -59,6 +59,7 @@ from manyhands.tasks.models.losses import LossTerms, UserLoss, get_model_loss
 if TYPE_CHECKING:
     from manyhands.engine.blocks import NativeBlocks
     from manyhands.engine.tape import Follower
+    from manyhands.engine.tape.follow.stock_steps import StockSteps
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class DataReplica(FlatModel):
     #: Calls a language model so that it skips the positions without a label.
     labeled_logits: LabeledLogits | None = None
     _native_blocks: NativeBlocks | None = None
-    _begin_and_call: Callable[[Tensor], Any] | None = None
+    _stock_steps: StockSteps | None = None
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -182,7 +183,7 @@ class DataReplica(FlatModel):
         self.inference_model = program.answers or self.model
         self._follower = program.follower
         self._native_blocks = program.blocks
-        self._begin_and_call = program.begin_and_call if self._autocast is contextlib.nullcontext else None
+        self._stock_steps = program.stock_steps if self._autocast is contextlib.nullcontext else None
         if program.wrap is not None:
             self._wrapped_forward = program.wrap(self._forward_unwrapped)
         if program.step is not None:
@@ -240,10 +241,15 @@ class DataReplica(FlatModel):
         # A recorded step hands its gradients over early, and a `WholeStep` does not.
         engine = self._engine if batch.count and (ready is None or self._follower is None) else None
         result = None if engine is None else self._compute_with_engine(engine, batch)
+        stock = self._stock_steps if ready is None and self._may_repeat(batch) else None
+        if stock is not None:
+            result = self._repeat_step(stock, batch)
         is_overlapped = result is None and not self._whole_batch.is_used
         if result is None:
             with contextlib.nullcontext() if self._native_blocks is None else self._native_blocks.train():
                 result = self._compute_with_torch(batch, ready if is_overlapped else None)
+            if stock is not None and self._was_recorded:
+                stock.note_replay()
         loss, count = result
         if not is_overlapped:
             self._whole_batch.join_remaining_exchanges()
@@ -254,6 +260,19 @@ class DataReplica(FlatModel):
             self.observe("compute", t0)
         self.count = count
         return loss, count
+
+    def _may_repeat(self, batch: Batch) -> bool:
+        """Return whether a step would do no more than to replay one pass, which writes all gradients."""
+        has_more = self.watching or self._tables or self._unoptimized or self._format or self._whole_batch.is_used
+        return self._was_recorded and self._micro_batches == 1 and batch.count > 0 and not has_more
+
+    def _repeat_step(self, stock: StockSteps, batch: Batch) -> tuple[Tensor, float] | None:
+        if (loss := stock.repeat(batch.inputs, batch.target)) is None:
+            return None
+        for piece in self.pieces:
+            piece.entries = None
+        count = self._compute_loss_weight(batch.inputs, batch.target, batch.count)
+        return (loss, count) if count else None  # a followed step turns the mean of nothing into zero
 
     def _compute_with_engine(self, engine: VerifiedStep, batch: Batch) -> tuple[Tensor, float] | None:
         if engine.is_disabled or self.loss_scale is not None:  # its own backward pass would not be scaled
@@ -435,8 +454,8 @@ class DataReplica(FlatModel):
         if self._follower is not None and not (
             self._whole_batch.is_used or (self._engine and self._engine.is_comparing)
         ):
-            if self._begin_and_call is not None and self.loss is not None and type(inputs) is Tensor:
-                return self.loss(self._begin_and_call(inputs), target)
+            if self._stock_steps is not None and self.loss is not None and type(inputs) is Tensor:
+                return self.loss(self._stock_steps.begin_and_call(inputs), target)
             self._follower.begin()
         with self._autocast():
             if self.loss is not None and self.labeled_logits is not None:

@@ -96,7 +96,7 @@ class StepInput:
             block_B = span_B if span_B <= MAX_GAPPED_B else None
         #: Zero if it is empty, or has gaps that are not copied with it.
         self.block_B = self.capacity_B = block_B or 0
-        self.is_small = 0 < self.block_B <= MAX_SERIAL_COPY_B
+        self.is_small = 0 < self.block_B <= MAX_SERIAL_COPY_B or not x.numel()
 
     def copy_large(self, x: Tensor) -> None:
         """Copy a tensor that is no small block."""

@@ -200,6 +200,11 @@ class StepWeights:
         self._first_storages[:] = [None] * len(self.parameters)  # earlier tables refer to this list
         on_move()
 
+    @property
+    def may_move(self) -> bool:
+        """Whether `allow_moves` was called."""
+        return self._on_move is not None
+
     def need_moves(self) -> bool:
         """Return whether only the lack of `allow_moves` keeps the parameters from fitting."""
         return self._on_move is None and self.have_moved() and list(map(_get_layout, self.parameters)) == self._layouts

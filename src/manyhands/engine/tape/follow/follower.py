@@ -590,6 +590,16 @@ class Follower:
                 if self.step is step:
                     self._end_step(step)
 
+    def plan_idle(self, follower: Any) -> WalkerRow:
+        """Return whether a step could begin now. ``follower`` is this object."""
+        own = w.fields(follower, Follower)
+        is_busy = own._waiting, own.is_stopped, own._has_lasting_autocast, own._open_block, own.passing_thread
+        return w.all_of(
+            w.none_of(*is_busy, w.fields(own.bypass).is_active, w.contains(interception.followers, own.thread_id)),
+            w.equal(w.call(get_backward_number), -1),
+            w.call(_load_start_check(), surroundings.PLAIN),
+        )
+
     def plan_entry(self, follower: WalkerRow, opening: Opening, guard: WalkerRow, first_calls: WalkerRow) -> WalkerRow:
         """Return the row that begins a step, opens its region, and gives the value of ``first_calls``; or None.
 
@@ -597,15 +607,9 @@ class Follower:
         """
         own = w.fields(follower, Follower)
         thread_id, result = own.thread_id, w.local("result")
-        is_busy = own._waiting, own.is_stopped, own._has_lasting_autocast, own._open_block, own.passing_thread
-        is_free = w.all_of(
-            w.none_of(*is_busy, w.fields(own.bypass).is_active, w.contains(interception.followers, thread_id)),
-            w.equal(w.call(get_backward_number), -1),
-            w.call(_load_start_check(), surroundings.PLAIN),
-        )
         arguments = STORE, own.lock, self._computation, _STEP, surroundings.PLAIN
         return w.when(
-            w.all_of(is_free, guard, w.let(STORE, own.store), opening.is_due),
+            w.all_of(self.plan_idle(follower), guard, w.let(STORE, own.store), opening.is_due),
             w.let(STEP, w.call(FollowedStep, *arguments)),
             w.set_(own.step, STEP),
             w.put(interception.followers, thread_id, follower),

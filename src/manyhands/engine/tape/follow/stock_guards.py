@@ -23,12 +23,13 @@ from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.operators.common.user_code import CALL_METHODS, find_user_method
 from manyhands.engine.tape.follow.replaced import is_foreign
+from manyhands.tasks.models.architectures.cnn import ChannelsLast
 
 #: Their ``forward`` reads only their attributes and its argument's shape, and has no effect of its own.
 STOCK_CLASSES = frozenset({
     nn.Sequential, nn.Identity, nn.Flatten, nn.Dropout, nn.Linear, nn.Conv1d, nn.Conv2d, nn.LayerNorm, nn.GroupNorm,
     nn.ReLU, nn.LeakyReLU, nn.ELU, nn.GELU, nn.SiLU, nn.Mish, nn.Softplus, nn.Tanh, nn.Sigmoid, nn.Softmax,
-    nn.LogSoftmax, nn.MaxPool2d, nn.AvgPool2d, nn.AdaptiveAvgPool2d,
+    nn.LogSoftmax, nn.MaxPool2d, nn.AvgPool2d, nn.AdaptiveAvgPool2d, ChannelsLast,
 })  # fmt: skip
 #: The types of attributes that refer to nothing of the user's; dicts and sets are torch's own tables.
 _PLAIN = bool, int, float, np.number, np.bool_, str, type(None), dict, set

@@ -279,6 +279,22 @@ class Tape:
             rows = [self.program.plan_draws(w.do(*rows))]
         return w.all_of(*guards), w.do(*rows, w.set_(w.fields(self).position, self.position), w.item(self.values, last))
 
+    def plan_forward(self, given: Mapping[int, WalkerRow]) -> tuple[WalkerRow, WalkerRow] | None:
+        """Return a guard and a row that compute the forward pass from all inputs, without comparing any weight.
+
+        Return None if a call does more than to compute, or takes a size or a number that may change.
+        """
+        transcript = self.transcript
+        is_pure = all(call.computes and not call.draws for call in transcript.calls[:-1]) and not transcript.written
+        if not is_pure or self.numbers or self.weights.may_move or not {*self._plain_slots}.isdisjoint(self._resized):
+            return None
+        guards = [*plan_settings(transcript.calls), w.not_(w.fields(self.weights).may_move)]
+        if self._shapes is not None:
+            guards += (w.call(self._shapes.bind, position, w.dict_of(given)) for position in self._stages)
+        guards += self.inputs.plan_guards(given, self.inputs, self._resized)
+        binds = (self.inputs.plan_bind(n, x, is_resized=n in self._resized) for n, x in given.items())
+        return w.all_of(*guards), w.do(*binds, self.inputs.plan_reset(), *map(w.call, self._runs))
+
     def _can_jump(self, position: int, source: int, first_slot: int) -> bool:
         """Return whether a call at most draws, and takes nothing that may differ but the slot ``source``."""
         transcript, call, reuse = self.transcript, self.transcript.calls[position], self._reuses[position]

@@ -307,6 +307,16 @@ class TapeReplay(ProgramReplay):
         tables = zip(BackwardTables._fields, parts, strict=True)
         return BackwardTables(*(w.make_table(name, ["replay", "loss"], *rows) for name, rows in tables))
 
+    def plan_whole(self, given: Mapping[int, WalkerRow]) -> tuple[WalkerRow, WalkerRow] | None:
+        """Return a guard, and a row that writes the gradients for these inputs to their buffers and gives the loss."""
+        recording, program, own = self.recording, self.tape.program, w.fields(self, ProgramReplay)
+        forward, loss = self.tape.plan_forward(given), recording.outputs.get(self.tape.transcript.loss)
+        if forward is None or loss is None or recording.input_gradients or recording.outcome is not None:
+            return None
+        is_usual = w.call(self.fits, self), self._hooks.plan_none(), w.not_(w.call(self._is_check_due))
+        backward = w.put(recording.factor, (), 1.0), program.plan_run(-1), w.add(own.uses, 1)
+        return w.all_of(*is_usual, forward[0]), w.do(forward[1], *backward, program.plan_clone(program, loss))
+
     def format_tables(self) -> str:
         """Return the tables of a step as text, in the order of their use."""
         tape = self.tape

@@ -1,8 +1,8 @@
-// The gradients of a convolution whose result goes into a max pooling, from the pooled gradient.
+// A convolution together with the max pooling behind it, so that nothing of the unpooled size is read or written.
 //
-// Only the winner of a window has a gradient, and behind a ReLU only some of those. So both passes list the nonzero
-// gradients of an image, and visit only these. The image lies in a frame of zeros with its channels last, so that a row
-// of a filter meets one run of numbers. Tasks take whole images. There is one group and no dilation.
+// Only the winner of a window has a gradient, and behind a ReLU only some of those. So the backward passes list the
+// nonzero gradients of an image, and visit only these. The image lies in a frame of zeros with its channels last, so
+// that a row of a filter meets one run of numbers. Tasks take whole images. There is one group and no dilation.
 #include "conv/gather.h"
 #include "conv/job.h"
 
@@ -13,11 +13,10 @@ struct PoolingAxis {
     Int size, kernel, stride;  // without padding or dilation
 };
 
-// The pass writes `input` or `weight`. `gradient` and `winners` are dense, with their channels last.
+// `pooled` has the results or their gradient. It and `winners` are dense, with their channels last.
 struct Call {
     const Plan *plan;
-    float *input, *weight;
-    const float *gradient, *winners;
+    float *input, *weight, *pooled, *winners;
     PoolingAxis rows, columns;
 };
 
@@ -80,8 +79,8 @@ struct Pooled : Call {
     Winners read_winners(Int n, int q, int c) const {
         const Int at = (n * windows + q) * co + c;
         v8 g = {}, winner = {};
-        if (c + 8 <= co) g = load8(gradient + at), winner = load8(winners + at);
-        else memcpy(&g, gradient + at, (co - c) * sizeof(float)), memcpy(&winner, winners + at, (co - c) * 4);
+        if (c + 8 <= co) g = load8(pooled + at), winner = load8(winners + at);
+        else memcpy(&g, pooled + at, (co - c) * sizeof(float)), memcpy(&winner, winners + at, (co - c) * 4);
         vi8 down = {}, right = (vi8)winner - firsts[q];
         const int width = p.x.output;
         for (int i = 1; i < rows.kernel; i++) {
@@ -103,6 +102,10 @@ struct Pooled : Call {
         }
     }
 
+    void read_image(Int n) {
+        for_runs(n, LAMBDA(const float *outer, float *inner, Int count) { memcpy(inner, outer, count * 4); });
+    }
+
     // Calls f(weight, output channel, row of the filter, place in that row) for some output channels.
     template <class F> void for_weights(Int first, Int last, F f) const {
         const Int taps = p.y.kernel * p.x.kernel;
@@ -113,6 +116,49 @@ struct Pooled : Call {
                     float *w = weight + k * ci * taps + (y * p.x.kernel + x) * tap;
                     for (Int c = 0; c < ci; c++) f(w[c * channel], k, y, x * ci + c);
                 }
+    }
+
+    // N vectors of channels from c on, for whole windows of 2 × 2. The winner is chosen as in `max_pool`.
+    template <int N> __attribute__((noinline)) void pool_image(Int n, int c, const float *filters, float floor) const {
+        const int length = p.x.kernel * ci, depth = pad_to_vector(co), taps = p.y.kernel, width = p.x.output;
+        const int places[] = {0, beside, below, below + beside}, step = row;
+        for (int q = 0; q < windows; q++) {
+            v sums[4][N] = {};
+            const float *x = image + corners[q], *w = filters + c;
+            for (int y = 0; y < taps; y++, x += step) NO_UNROLL
+                for (int t = 0; t < length; t++, w += depth) {
+                    Held held[N];
+                    UNROLL for (int k = 0; k < N; k++)
+                        held[k] = load_held(w + k * W);
+                    UNROLL for (int i = 0; i < 4; i++) UNROLL
+                        for (int k = 0; k < N; k++) sums[i][k] += all(x[places[i] + t]) * release(held[k]);
+                }
+            UNROLL for (int k = 0; k < N; k++) {
+                v best = all(floor);
+                vi winner = alli(0);
+                UNROLL for (int i = 0; i < 4; i++) {
+                    const v next = sums[i][k] + load(w + k * W);  // the biases follow the weights
+                    const vi wins = (next > best) | (next != next);
+                    winner = wins ? alli(i / 2 * width + i % 2) : winner, best = wins ? next : best;
+                }
+                const Int at = (n * windows + q) * co + c + k * W;
+                const int lanes = std::min(W, co - c - k * W);
+                store(pooled + at, best, lanes), store(winners + at, (v)(winner + firsts[q]), lanes);
+            }
+        }
+    }
+
+    void compute_forward(Thread thread, const float *bias, float floor) {
+        const int length = p.x.kernel * ci, depth = pad_to_vector(co);
+        float *const filters = allocate(0, 0, (p.y.kernel * length + 1) * depth);
+        for_weights(0, co, LAMBDA(float w, Int k, Int y, Int x) { filters[(y * length + x) * depth + k] = w; });
+        if (bias) memcpy(filters + p.y.kernel * length * depth, bias, co * sizeof(float));
+        for (Int n = thread.first(p.batch); n < thread.last(p.batch); n++) {
+            read_image(n);
+            int c = 0;
+            for (; c + W < co; c += 2 * W) pool_image<2>(n, c, filters, floor);
+            if (c < co) pool_image<1>(n, c, filters, floor);
+        }
     }
 
     void list_by_channel(Int n) {
@@ -137,7 +183,7 @@ struct Pooled : Call {
             std::fill_n(sums, co * filter, 0.f);
             allocate(co, windows, 0);
             for (Int n = thread.first(p.batch); n < thread.last(p.batch); n++) {
-                for_runs(n, LAMBDA(const float *outer, float *inner, Int count) { memcpy(inner, outer, count * 4); });
+                read_image(n);
                 list_by_channel(n);
                 for_tiles(p.y.kernel, sums_row / W, [&](Gather *add, int y, int x) {
                     for (int k = 0; k < co; k++)
@@ -181,13 +227,13 @@ struct Pooled : Call {
     }
 };
 
-void conv2d_pooled(Thread thread, const Plan *plan, float *input, float *weight, const float *gradient,
-                   const float *winners, Int height, Int window_height, Int step_y, Int width, Int window_width,
-                   Int step_x) {
-    const PoolingAxis rows = {height, window_height, step_y}, columns = {width, window_width, step_x};
-    Pooled pooled(Call{plan, input, weight, gradient, winners, rows, columns});
-    if (plan->pass == WEIGHT_GRADIENT) pooled.compute_weight_gradient(thread);
-    else pooled.compute_input_gradient(thread);
+// The forward pass alone has a `bias`, and a `floor` of zero for a ReLU.
+void conv2d_pooled(Thread thread, const Plan *plan, const PoolingAxis *axes, float *input, float *weight, float *pooled,
+                   float *winners, const float *bias, float floor) {
+    Pooled layer(Call{plan, input, weight, pooled, winners, axes[0], axes[1]});
+    if (plan->pass == FORWARD) layer.compute_forward(thread, bias, floor);
+    else if (plan->pass == WEIGHT_GRADIENT) layer.compute_weight_gradient(thread);
+    else layer.compute_input_gradient(thread);
 }
 
 }  // namespace

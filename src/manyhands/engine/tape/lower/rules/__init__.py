@@ -31,6 +31,7 @@ from manyhands.engine.tape.lower.rules import (
     indexing,
     losses,
     normalization,
+    pooled,
     pooling,
     products,
     random,
@@ -43,6 +44,7 @@ from manyhands.engine.tape.lower.rules import (
 
 #: Where several tables have a rule for an operator, the first that takes a call has it. Fusions come first.
 TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
+    pooled.RULES,
     pooling.RULES,
     shortcuts.RULES,
     losses.RULES,

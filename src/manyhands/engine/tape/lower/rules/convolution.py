@@ -21,8 +21,8 @@ from manyhands.engine.tape.ir.instructions import TorchCall, UnsupportedOperator
 from manyhands.engine.tape.ir.sizes import divide_evenly, divide_up, get_hint, is_at_most, is_symbolic, maximum, minimum
 from manyhands.engine.tape.lower.builder import MIN_PARALLEL_FLOPS, Builder, require
 from manyhands.engine.tape.lower.rules import patches
-from manyhands.engine.tape.lower.rules.patches import to_matrix
-from manyhands.engine.tape.lower.rules.pooled import PooledGradient, find_pooled_gradient
+from manyhands.engine.tape.lower.rules.patches import get_strides, to_matrix
+from manyhands.engine.tape.lower.rules.pooled import Pooled, find_pooled_gradient
 from manyhands.engine.tape.lower.rules.products import emit_product
 
 CHANNELS_LAST = get_channels_last_order(4)
@@ -58,7 +58,7 @@ class _ConvGeometry:
     first_taps: tuple[int, int]
     flops: int
     #: In a backward pass, the outputs' gradient before it was unpooled.
-    pooled: PooledGradient | None = None
+    pooled: Pooled | None = None
 
     @classmethod
     def of(cls, x: View, weight: View, y: View, *, settings: Sequence[Sequence[int]], groups: int) -> _ConvGeometry:
@@ -112,14 +112,6 @@ def _to_pairs(ndim: int, options: ConvOptions) -> list[tuple[int, int]]:
 
 def _has_channels_last(x: View) -> bool:
     return x.shape[1] == 1 or x.stride[1] == 1
-
-
-def _get_strides(x: View) -> tuple[int, int, int, int]:
-    """Return the strides, with those of a dense channels-last view for dims of size 1."""
-    _, channels, height, width = x.shape
-    column = x.stride[3] if width > 1 else channels
-    row = x.stride[2] if height > 1 else width * column
-    return x.stride[0] if x.shape[0] > 1 else height * row, x.stride[1] if channels > 1 else 1, row, column
 
 
 @contextlib.contextmanager
@@ -200,12 +192,12 @@ def _emit_pass(
     )
     # Where the script sees the inputs' gradient, an infinite term must not spread to its neighbors.
     if layer.pooled and guard is None and layer.pooled.pays(_get_planned(problem), which):
-        layer.pooled.emit_pass(builder, problem, which, x, weight, _get_strides(x))
+        layer.pooled.emit_pass(builder, problem, which, (x, weight))
         return
 
     def add_plan(choice: scheduling.KernelChoice) -> View:
         fitted = _fit_schedule(problem, which, choice.name, choice.schedule) if sizes_change else choice.schedule
-        return builder.table(encode_plan(problem, which, fitted, _get_strides(x) + _get_strides(y)))
+        return builder.table(encode_plan(problem, which, fitted, get_strides(x) + get_strides(y)))
 
     choice = (_choose_for_all_sizes if sizes_change else scheduling.choose_kernel)(problem, which)
     if "winograd" in choice.name and not is_enabled("winograd"):

@@ -65,6 +65,14 @@ def to_matrix(x: View) -> View:
     return x.restride((x.size // channels, channels), (channels, 1))
 
 
+def get_strides(x: View) -> tuple[int, int, int, int]:
+    """Return the strides, with those of a dense channels-last view for dims of size 1."""
+    _, channels, height, width = x.shape
+    column = x.stride[3] if width > 1 else channels
+    row = x.stride[2] if height > 1 else width * column
+    return x.stride[0] if x.shape[0] > 1 else height * row, x.stride[1] if channels > 1 else 1, row, column
+
+
 def _to_filters(weight: View) -> View:
     length = weight.size // weight.shape[0]
     return weight.restride((weight.shape[0], length), (length, 1))

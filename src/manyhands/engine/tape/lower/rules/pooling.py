@@ -4,10 +4,11 @@ Each is described by one `ResamplingAxis` for the rows and one for the columns. 
 weighted sum with the transposed axes.
 """
 
+import contextlib
 import enum
 import functools
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -236,11 +237,18 @@ def _lower_max_pool(describe: DescribeAxis, builder: Builder, results: Sequence[
         floor = 0.0
     x, y, indices = map(_as_images, (x, *results))
     tables = [axis.list_taps(builder).table for axis in _describe_axes(describe, x, y, options)]
+    with open_max_pool(builder, y, indices) as (out, winners):
+        arguments = [builder.dense(x, ORDER), out, winners, *y.shape[:2], *tables, floor]
+        builder.kernel("max_pool", *arguments, writes=[out, winners])
+
+
+@contextlib.contextmanager
+def open_max_pool(builder: Builder, y: View, indices: View) -> Iterator[tuple[View, View]]:
+    """Yield where a kernel writes the maxima and their places, from which torch's two results then follow."""
     winners = View.new(y.shape, ORDER, torch.int32)
     batch, channels, height, width = y.shape
     with builder.dense_output(y, ORDER) as out:
-        arguments = [builder.dense(x, ORDER), out, winners, batch, channels, *tables, floor]
-        builder.kernel("max_pool", *arguments, writes=[out, winners])
+        yield out, winners
     require(indices.is_dense() or indices.is_dense(ORDER))
     strides = (1, height * width) if indices.is_dense() else (channels, 1)
     builder.kernel("widen_winners", winners, indices, batch, height * width, channels, *strides, writes=[indices])
