@@ -17,6 +17,7 @@ from manyhands.engine.kernels.bindings import library
 from manyhands.engine.native import NativeEngine, stop_native_engine
 from manyhands.parallel.interfaces import Batch
 from manyhands.parallel.replica.data_replica import DataReplica
+from manyhands.parallel.strategies.common.step_sync import compute_gradients_in_lockstep
 from manyhands.tasks.models import factory, losses
 from manyhands.tasks.models.losses import CrossEntropy, SquaredError
 from tests.torch_versions import needs_torchscript
@@ -44,12 +45,18 @@ class Run:
         self.model = make().train()
         optimizer = torch.optim.SGD([p for p in self.model.parameters() if p.requires_grad], lr=lr)
         self.replica = DataReplica(
-            self.model, optimizer, losses.build(loss), SingleCommunicator(), common=False, engine=engine, **options
+            self.model,
+            optimizer,
+            losses.build(loss),
+            comm := SingleCommunicator(),
+            common=False,
+            engine=engine,
+            **options,
         )
         torch.manual_seed(4)
         self.losses, self.gradients = [], []
         for one in batches:
-            loss, _ = self.replica.gradients(one)
+            loss, _ = compute_gradients_in_lockstep(self.replica, comm, one)
             self.losses.append(float(loss))
             self.gradients.append(torch.cat([p.grad for p in self.replica.pieces]))
             for piece in self.replica.pieces:
@@ -199,6 +206,7 @@ def test_steady_steps_skip_the_python_of_stock_layers_and_keep_their_bits(make, 
     monkeypatch.setattr(native_engine, "is_enabled", lambda _: False)
     plain = Run(make, "native", batches, loss, lr=0.01)
     assert sum(calls) < 16
+    assert (fast.replica._stock_steps._table is not None) == (make in (STOCK["one table"][0], STOCK["images"][0]))
     assert (fast.losses, fast.recorded) == (plain.losses, len(batches))
     assert all(map(torch.equal, fast.gradients, plain.gradients))
     assert fast.replica.checked_passes == plain.replica.checked_passes
