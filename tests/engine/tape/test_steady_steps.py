@@ -27,6 +27,7 @@ from manyhands.engine.tape.replay.outputs import SUPPLIED_STEPS
 from tests.engine.tape.databases import without_budget, without_periodic_checks
 from tests.engine.tape.loops import Reverse
 from tests.engine.tape.programs import needs_library
+from tests.engine.tape.test_bypass import count_own_calls
 
 pytestmark = needs_library
 
@@ -483,3 +484,19 @@ def test_a_stock_module_still_compiles_as_one_graph_under_a_mode():
         expected = [loop.model(x) for _ in range(STEADY)][-1]
         with torch.device("cpu"):
             torch.testing.assert_close(torch.compile(loop.model, backend="eager", fullgraph=True)(x), expected)
+
+
+def test_a_removed_hook_and_a_kept_result_leave_a_step_on_its_shortest_path():
+    model, x = torch.nn.Linear(4, 4), torch.ones(2, 4)
+    model.weight.register_hook(print).remove()
+
+    def take_step():
+        model.zero_grad()
+        (kept := model(x)).sum().backward()
+        return kept
+
+    with mh.accelerate(model):
+        for _ in range(20):
+            take_step()
+        calls = count_own_calls(take_step)
+    assert not calls.keys() & {"TapeReplay.run_backward", "_get_function_attribute"}

@@ -30,6 +30,7 @@ from manyhands._internal.torch_compat.tensors import count_storage_users, make_l
 from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.tape.ir.memory import make_untracked_alias
+from manyhands.engine.tape.ir.own_function import OwnFunction
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 
 #: The accessors of `Tensor.grad`.
@@ -389,7 +390,7 @@ def find_early_mark(parameter: Tensor) -> ReducerMark | None:
     return next((table.get(_EARLY) for table in _iter_tables([parameter])), None) if _early_marks else None
 
 
-class _Arrival(torch.autograd.Function):
+class _Arrival(OwnFunction):
     """Leads a backward pass to the nodes of its arguments."""
 
     @staticmethod

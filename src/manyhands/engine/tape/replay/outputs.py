@@ -20,6 +20,7 @@ from manyhands.engine.tape.defer.placeholders import fill
 from manyhands.engine.tape.ir.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots
 from manyhands.engine.tape.ir.instructions import View
 from manyhands.engine.tape.ir.memory import count_spanned_elements
+from manyhands.engine.tape.ir.own_function import OwnFunction
 from manyhands.engine.tape.ir.reasons import Cause, UnrecordableStep
 from manyhands.engine.tape.ir.tables import is_small_block, plan_fill
 from manyhands.engine.tape.match.tape import Tape
@@ -206,7 +207,7 @@ def _add_spent_history(x: Tensor, parents: Sequence[Tensor]) -> Tensor:
     return result
 
 
-class ReplayedStep(torch.autograd.Function):
+class ReplayedStep(OwnFunction):
     """The node of a result whose backward pass a program has run. A printed loss shows its name."""
 
     @staticmethod

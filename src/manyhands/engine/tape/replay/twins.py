@@ -15,6 +15,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, alias_with_history
 from manyhands._internal.torch_compat.compiler import hide_from_compiler
+from manyhands.engine.tape.ir.own_function import OwnFunction
 from manyhands.engine.tape.replay.check import differentiate
 from manyhands.engine.tape.trace.graph import is_freed_by_backward, iter_nodes
 
@@ -77,7 +78,7 @@ def _saves_tensors(root: Tensor, twins: Sequence[Twin]) -> bool:
     return any(map(is_freed_by_backward, own))
 
 
-class RepeatedStep(torch.autograd.Function):
+class RepeatedStep(OwnFunction):
     """The node from `connect`. A printed loss shows its name."""
 
     @staticmethod

@@ -21,6 +21,7 @@ from manyhands.engine.tape.compile.encoding import run_kernel
 from manyhands.engine.tape.defer.costs import BYTE_S, FLOP_S
 from manyhands.engine.tape.defer.inputs import is_plain_input
 from manyhands.engine.tape.follow.single_calls.native_call import CallRule, NativeCall
+from manyhands.engine.tape.ir.own_function import OwnFunction
 from manyhands.engine.tape.lower.rules import random
 
 SPARSE = "sparse"
@@ -85,7 +86,7 @@ def _run_product(kernel: str, x: Tensor, other: Tensor, rows: int) -> Tensor:
     return out
 
 
-class SparseProduct(torch.autograd.Function):
+class SparseProduct(OwnFunction):
     """The product of a matrix that is mostly zero and needs no gradient with a finite one."""
 
     @staticmethod

@@ -23,6 +23,7 @@ from manyhands._internal.torch_compat.kernels import builtin_linear
 from manyhands.engine.kernels.bindings.kernels import can_compute
 from manyhands.engine.kernels.bindings.kernels import multiply as multiply_natively
 from manyhands.engine.tape.follow.single_calls.native_call import CallRule, NativeCall
+from manyhands.engine.tape.ir.own_function import OwnFunction
 
 #: A smaller linear layer gains less than the choice of an algorithm costs.
 MIN_LINEAR_WEIGHTS = 2**16
@@ -102,7 +103,7 @@ class LargeProducts(NamedTuple):
         return NativeCall("lookup", functools.partial(_LookupFunction.apply, indices, weight, padding_idx, self))
 
 
-class _ProductFunction(torch.autograd.Function):
+class _ProductFunction(OwnFunction):
     @staticmethod
     def forward(
         ctx: Any, x: Tensor, weight: Tensor, bias: Tensor | None, transposes: bool, products: LargeProducts
@@ -134,7 +135,7 @@ class _ProductFunction(torch.autograd.Function):
         return dx, dw, dy.sum(0) if ctx.needs_input_grad[2] else None, None, None
 
 
-class _LookupFunction(torch.autograd.Function):
+class _LookupFunction(OwnFunction):
     @staticmethod
     def forward(ctx: Any, indices: Tensor, weight: Tensor, padding_idx: int | None, products: LargeProducts) -> Tensor:
         """Look up rows of an embedding. It saves what torch saves, which recomputes it under a checkpoint."""

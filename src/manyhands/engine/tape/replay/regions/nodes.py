@@ -30,6 +30,7 @@ from manyhands.engine.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engine.tape.ir.functions import PureFunction
 from manyhands.engine.tape.ir.instructions import ProgramBuffer, View, get_buffers
 from manyhands.engine.tape.ir.memory import copy_with_strides
+from manyhands.engine.tape.ir.own_function import OwnFunction
 from manyhands.engine.tape.ir.reasons import Cause, Reason, match_step_errors
 from manyhands.engine.tape.ir.tables import is_small_block, plan_block_copy, plan_with_strides
 from manyhands.engine.tape.replay import check, twins
@@ -367,7 +368,7 @@ def recompute(recording: RegionRecording, sizes: list[int], states: Mapping[int,
             program.release()
 
 
-class NativeRegion(torch.autograd.Function):
+class NativeRegion(OwnFunction):
     """The node of a segment, whose outputs have been computed already."""
 
     @staticmethod
@@ -385,7 +386,7 @@ class NativeRegion(torch.autograd.Function):
         return None, *ctx.nodes.run(ctx, seeds)
 
 
-class _Tie(torch.autograd.Function):
+class _Tie(OwnFunction):
     """Has the values of one tensor, and passes its gradient to another."""
 
     @staticmethod
