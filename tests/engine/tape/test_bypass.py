@@ -3,6 +3,7 @@
 import collections
 import copy
 import itertools
+import math
 import pickle
 import random
 import sys
@@ -343,6 +344,22 @@ def test_a_bypass_empties_no_slot_that_another_thread_may_be_reading(monkeypatch
         assert pool.submit(getattr, layer, CALL_OVERRIDE).result(HANG_GUARD_S) is not None
 
 
+def test_a_graph_that_a_bypass_has_hidden_is_not_taken_for_that_of_an_acting_policy(monkeypatch):
+    monkeypatch.setattr(bypass, "MAX_LOSS_S", math.inf)
+    actor = Actor()
+    with mh.accelerate() as acceleration:
+        follower = acceleration._follower
+        for _ in range(2):
+            for _ in range(300):
+                actor(torch.ones(4))
+            assert follower.store.idle_calls.sites
+            follower.settle()
+            follower.bypass.begin()
+            loss = actor.last(torch.ones(3, 64)).sum()
+            follower.bypass.end()
+            loss.backward()
+
+
 def try_new_actor(has_grad=False):
     model = Actor()
     with torch.set_grad_enabled(has_grad):
@@ -381,8 +398,10 @@ def test_the_garbage_collector_does_not_decide_when_a_bypass_of_many_models_ends
 def test_the_last_of_many_models_is_trained_natively(monkeypatch):
     monkeypatch.setattr(policy, "BUDGET_S", 0.1)
     with mh.accelerate() as acceleration:
-        for _ in range(300):
+        for count in range(400):
             model = try_new_actor()
+            if count >= 300 and acceleration._follower.bypass.passes_models:
+                break
         assert acceleration._follower.bypass.passes_models
         for _ in range(20):
             model(torch.ones(8, 4)).sum().backward()

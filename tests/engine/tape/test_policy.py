@@ -163,9 +163,23 @@ def test_the_small_regions_of_an_evaluation_are_not_logged_in_every_batch():
         assert [start.logs for start in acceleration._follower.store._starts.values()] in ([1, 1], [2, 2])
 
 
-def test_a_step_that_repeats_is_recorded_however_long_its_logs_take(costly, monkeypatch):
-    monkeypatch.setattr(costs, "LOG_S", 100 * policy.BUDGET_S)
+def test_a_step_that_repeats_is_recorded_although_its_logs_take_the_whole_budget(costly, monkeypatch):
+    monkeypatch.setattr(policy, "BUDGET_S", costs.LOG_S / 100)
     assert assert_as_torch(plain).torch_steps == {backoff.RARE.text: 1}
+
+
+def test_a_recording_that_takes_many_steps_waits_until_a_share_of_the_training_pays_for_it(monkeypatch):
+    monkeypatch.setattr(costs, "OPERATOR_S", 0.05)
+    monkeypatch.setattr(costs, "RECORD_S", 1.2)
+    monkeypatch.setattr(policy, "BUDGET_SHARE", 0.5)
+    model = nn.Sequential(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4))
+    with mh.accelerate(model) as acceleration:
+        for count in range(200):
+            model(torch.ones(2, 4)).sum().backward()
+            if step == 9:
+                assert acceleration.report().torch_steps == {backoff.RARE.text: 1, policy.TOO_COSTLY.text: 9}
+                assert acceleration._follower.store.decisions.logs == 1
+    assert acceleration.report().native_steps > 100
 
 
 def test_a_step_of_large_products_is_recorded_when_it_repeats(costly, monkeypatch):

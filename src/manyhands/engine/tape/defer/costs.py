@@ -25,7 +25,7 @@ LOG_S, RECORD_S = 3e-4, 7e-4
 #: What following a call takes, and each transition between a program and torch, such as a region's end or its node.
 CALL_S, TRANSITION_S = 12e-6, 200e-6
 #: What it takes to pass a call on to torch, to wrap a module's call, and to decline one that has not gained so far.
-PASS_S, WRAPPER_S, DECLINE_S = 6e-6, 10e-6, 40e-6
+PASS_S, WRAPPER_S, DECLINE_S = 6e-6, 10e-6, 120e-6
 #: What it takes to open and close a step that no program computes, and to lift and restore the patches.
 ROUND_S, SWITCH_S = 150e-6, 2e-3
 #: What it takes to wrap a module that has appeared, and to release it.

@@ -364,6 +364,7 @@ class Bypass:
             self._restore.popitem()[1]()
         interception.bypasses[:] = [x for x in interception.bypasses if x() not in (None, self.count_pass)]
         cached_casts.note_unseen_casts()
+        self._store.idle_calls.has_missed_calls = True
         rounds, look = self._length - self._left, self._last_look
         self._steps += rounds * self._counts_steps
         self._calls += rounds * (not self._counts_steps)

@@ -20,7 +20,6 @@ from torch import Tensor
 
 from manyhands._internal.call_watch import list_modes_above, push_below_watchers
 from manyhands._internal.patching import replaying_threads
-from manyhands._internal.recording_mode import RecordingMode
 from manyhands._internal.tensor_trees import is_parameter_type
 from manyhands._internal.torch_compat.modes import (
     function_mode_count,
@@ -47,8 +46,8 @@ from manyhands.engine.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engine.tape.match.subclasses import CastResults
 from manyhands.engine.tape.match.tape import Tape
 from manyhands.engine.tape.match.thresholds import THRESHOLD_LOOP
-from manyhands.engine.tape.policy.backoff import RARE, TOO_SMALL
-from manyhands.engine.tape.policy.decisions import NEVER, TOO_DIVIDED, StepStartRecord
+from manyhands.engine.tape.policy.backoff import TOO_SMALL
+from manyhands.engine.tape.policy.decisions import TOO_DIVIDED, StepStartRecord
 from manyhands.engine.tape.policy.store import ProgramStore
 from manyhands.engine.tape.replay.steps import ProgramReplay
 
@@ -339,7 +338,7 @@ class FollowedStep(interception.StepMode):
             self.move(LOGGING, start, self._open_log(start, self.context))
             self.was_followed = True
         else:
-            self.pass_region(NEVER if store.decisions.mode is RecordingMode.NEVER else start.reason or RARE)
+            self.pass_region(store.decisions.explain_miss(start))
 
     def _open_log(self, start: StepStartRecord, context: surroundings.Surroundings) -> CallLog:
         log = CallLog(context, start.backend)

@@ -37,6 +37,11 @@ from manyhands.engine.tape.replay.steps import ProgramReplay
 BUDGET_S, BUDGET_SHARE = 1.0, 0.02
 #: It also covers this many recordings of the costliest calls that have repeated, and logs of each region of one step.
 BUDGETED_RECORDINGS, BUDGETED_REGION_LOGS = 4, 8
+#: Small calls earn that back slowly, so the cover for logs and for recordings ends at these times, plus that of a few
+#: steps in torch.
+MAX_LOGS_S, MAX_RECORDINGS_S, BUDGETED_STEPS = 0.75, 2.0, 4
+#: A recording may take this much more than is left. Calls are not logged again while theirs would take more.
+OVERDRAFT_S = 2.5
 #: A recording that takes at most this long happens at the first hit, unless this many programs were used only once.
 MAX_CHEAP_S, MAX_UNUSED = 0.1, 2
 #: The steps that begin with the same call get at most this many recordings at a first hit.
@@ -75,6 +80,7 @@ USUAL_SIZE_SHARE = 1 / 2
 MAX_SEQUENCES = 4096
 VARYING_CALLS = Reason("the calls differ from step to step", Cause.VARYING_CALLS)
 TOO_DIVIDED = Reason("the native parts of the step are too small to gain", Cause.TOO_SMALL)
+TOO_COSTLY = Reason("recording its many calls would take too long for the training so far", Cause.TOO_SMALL)
 NEVER = Reason("MANYHANDS_RECORD is never")
 _RETRIES = frozenset(RETRY_FACTOR**power for power in range(1, 12))
 
@@ -124,7 +130,13 @@ class RecordingPolicy:
             return True
         is_frequent = start.hits - last <= MAX_MISS_INTERVAL and start.hits - before_last <= 2 * MAX_MISS_INTERVAL
         is_usual = start.is_training and (is_frequent or not start.replays)
-        return (is_usual or start.cost.pays_within(start.misses)) and self.has_budget()
+        return (is_usual or start.cost.pays_within(start.misses)) and self.has_budget() and self._can_afford(start)
+
+    def explain_miss(self, start: StepStartRecord) -> Reason:
+        """Return why calls that no program fits are not logged."""
+        if self.mode is RecordingMode.NEVER:
+            return NEVER
+        return start.reason or (RARE if start.replays or self._can_afford(start) else TOO_COSTLY)
 
     def _count_size(self, start: StepStartRecord) -> bool:
         """Count a miss where each size needs a program of its own; return whether this one recurs enough for that."""
@@ -159,9 +171,7 @@ class RecordingPolicy:
         # The first call's size has been counted without logs.
         is_repeated = variation.is_repeated or (len(start.size_misses) > 1 and start.size not in start.recorded_sizes)
         if not is_chance and (is_repeated or start.backend.is_native):
-            self._extra_budget_s = max(
-                self._extra_budget_s, BUDGETED_RECORDINGS * (start.cost.record_s + start.cost.log_s)
-            )
+            self._extend_budget(BUDGETED_RECORDINGS * (start.cost.record_s + start.cost.log_s), MAX_RECORDINGS_S, start)
         if not self.has_budget() or (variation.failure and variation.hits not in _RETRIES):
             return variation.failure or RARE
         return None if is_repeated or not variation.needs_constants else RARE
@@ -181,6 +191,18 @@ class RecordingPolicy:
     def has_budget(self) -> bool:
         """Return whether another log or recording may be made."""
         return self._budget_s > 0 or self.takes_all
+
+    def _limit_extra_s(self, start: StepStartRecord, limit_s: float) -> float:
+        is_limited = self._policy.adapts and start.backend.is_native
+        return limit_s + BUDGETED_STEPS * start.cost.eager_s if is_limited else math.inf
+
+    def _extend_budget(self, time_s: float, limit_s: float, start: StepStartRecord) -> None:
+        self._extra_budget_s = max(self._extra_budget_s, min(time_s, self._limit_extra_s(start, limit_s)))
+
+    def _can_afford(self, start: StepStartRecord) -> bool:
+        """Return whether the budget would cover one more log and a recording, if the calls turned out to repeat."""
+        more_s = max(self._limit_extra_s(start, MAX_RECORDINGS_S) - self._extra_budget_s, 0.0)
+        return self._budget_s + more_s + OVERDRAFT_S > start.cost.log_s + start.cost.record_s
 
     def pay_for_following(self, time_s: float) -> None:
         """Take a cost from the budget, but leave no debt: the bypass bounds these costs, and a debt would keep the next
@@ -208,8 +230,7 @@ class RecordingPolicy:
         is_light = all(time_s < TRANSITION_S for call in calls for time_s, _ in call.estimates)
         start.is_light = (is_whole or is_typical) and is_light and self._policy.adapts and start.backend.is_native
         self.gain_s -= start.cost.log_s
-        # The first step often differs from the second.
-        self._extra_budget_s = max(self._extra_budget_s, 2 * start.cost.log_s)
+        self._extend_budget(2 * start.cost.log_s, MAX_LOGS_S, start)  # the first step often differs from the second
         if (
             start.logs == 1
             and start.is_training

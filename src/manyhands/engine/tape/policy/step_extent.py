@@ -74,6 +74,8 @@ class IdleCalls:
 
     def __init__(self) -> None:
         self.sites: set[Hashable] = set()
+        #: Whether a bypass has hidden calls, from which the next unknown graph may stem.
+        self.has_missed_calls = False
         self._mistaken: set[Hashable] = set()
         #: The `unseen_passes` at the last call, if that has begun no step.
         self._passes_at_call: int | None = None
@@ -94,8 +96,10 @@ class IdleCalls:
 
     def revoke(self) -> None:
         """Let all places begin steps again for good, since a backward pass may have used the results of one."""
-        self._mistaken |= self.sites
-        self.sites, self._passes_at_call = set(), None
+        if not self.has_missed_calls:
+            self._mistaken |= self.sites
+            self.sites = set()
+        self._passes_at_call, self.has_missed_calls = None, False
 
 
 def is_first_call_unused(transcript: Transcript) -> bool:
