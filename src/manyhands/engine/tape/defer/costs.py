@@ -28,6 +28,8 @@ CALL_S, TRANSITION_S = 12e-6, 200e-6
 PASS_S, WRAPPER_S, DECLINE_S = 6e-6, 10e-6, 120e-6
 #: What it takes to open and close a step that no program computes, and to lift and restore the patches.
 ROUND_S, SWITCH_S = 150e-6, 2e-3
+#: What a call adds if it is deferred, and torch then has to compute it after all.
+RECOVERY_S = 60e-6
 #: What it takes to wrap a module that has appeared, and to release it.
 ADOPTION_S = 200e-6
 _PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # with the position of the left factor

@@ -24,6 +24,7 @@ from manyhands.engine.tape.defer.costs import (
     DECLINE_S,
     OPERATOR_S,
     PASS_S,
+    RECOVERY_S,
     ROUND_S,
     SWITCH_S,
     TRANSITION_S,
@@ -182,8 +183,9 @@ class Bypass:
             return
         own, first, calls = self._round, step.first, step.passed_calls + step.torch_calls
         own.cost_s += (calls - step.judged_calls) * PASS_S + (0.0 if step.native_calls else ROUND_S)
+        own.cost_s += step.recovered_calls * RECOVERY_S
         saved_s = step.saved_s - step.judged_s
-        step.judged_calls, step.judged_s = calls, step.saved_s
+        step.judged_calls, step.judged_s, step.recovered_calls = calls, step.saved_s, 0
         if step.native_calls and step.scope is _STEP and not step.cause:  # torch's autograd has not even started
             saved_s += TRANSITION_S
         if self.look is None and not is_inner and own.cost_s + self.wrapped_calls * WRAPPER_S < saved_s:

@@ -117,6 +117,8 @@ class FollowedStep(interception.StepMode):
     #: What the bypass has counted of its calls in torch, and of its savings.
     judged_calls = 0
     judged_s = 0.0
+    #: The deferred calls that torch has computed after all, until the bypass counts them.
+    recovered_calls = 0
     #: When it has turned out to have no backward pass. It may stay open for long, so only modules' calls count then.
     idle_since_s: float | None = None
     #: The input of the model's call that has begun the step, if it is so large that arithmetic on it should be native.
@@ -408,6 +410,7 @@ class FollowedStep(interception.StepMode):
                 self.casts.renew()
                 return
             self.torch_calls += position
+            self.recovered_calls += position
         self.casts.fill()
         self.cause = self.cause or reason
         self.store.statistics.note_place(reason)
