@@ -4,6 +4,7 @@
     own_class   the same with a forward() of the user's, whose Python cannot be skipped
     policy      an nn.Sequential of 8-64-64-4 with tanh that acts on one state, without gradients
     region      five elementwise calls on 32 × 32 numbers that end before the loss, forward and backward
+    llama       a step of Transformers' Llama, 30 layers of width 48 with PEFT's LoRA and AdamW, on 2 × 16 tokens
 
 These are times of one repetition after a warm-up, unlike those of trainings.py. The candidates run in alternating
 slices (see `harness.stopwatch`), each for the same time.
@@ -13,6 +14,7 @@ slices (see `harness.stopwatch`), each for the same time.
 
 from __future__ import annotations
 
+import importlib
 import itertools
 from collections.abc import Callable
 from functools import partial
@@ -24,7 +26,8 @@ from torch.nn import functional as F
 from benchmarks.harness.cases import compare_cases, make_parser
 from benchmarks.harness.stopwatch import read_clock, wait_for_rivals
 
-WARM_UP, REPETITIONS = 300, 50
+#: The Llama takes a hundred times as long as the others, so it is repeated less often.
+WARM_UP, REPETITIONS, LLAMA_SHARE = 300, 50, 8
 
 
 class _OwnSequence(nn.ModuleList):
@@ -77,17 +80,37 @@ def make_region() -> Callable[[], object]:
     return lambda: model(x).backward(gradient)
 
 
+def make_llama() -> Callable[[], object]:
+    """Return a training step, in which the model fills no cache of keys, as under a trainer."""
+    peft, transformers = map(importlib.import_module, ("peft", "transformers"))
+    widths = {"hidden_size": 48, "intermediate_size": 96, "num_attention_heads": 3, "num_key_value_heads": 1}
+    base = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=256, num_hidden_layers=30, **widths))
+    model = peft.get_peft_model(base, peft.LoraConfig(target_modules=["q_proj", "v_proj"])).train()
+    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 1e-4)
+    batches = itertools.cycle(torch.randint(256, (256, 2, 16)))
+
+    def step() -> None:
+        x = next(batches)
+        optimizer.zero_grad()
+        model(input_ids=x, labels=x, use_cache=False).loss.backward()
+        optimizer.step()
+
+    return step
+
+
 TITLES = {
     "perceptron": "a step of a 32-64-64-10 `nn.Sequential` with Adam, on 32 samples",
     "own_class": "that step with a `forward` of your own",
     "policy": "an 8-64-64-4 `nn.Sequential` that acts on one state",
     "region": "five elementwise calls as a region, forward and backward",
+    "llama": "a step of a narrow Llama of 30 layers with LoRA",
 }
 CASES = {
     "perceptron": make_perceptron,
     "own_class": partial(make_perceptron, is_stock=False),
     "policy": make_policy,
     "region": make_region,
+    "llama": make_llama,
 }
 
 
@@ -95,14 +118,15 @@ def time_case(name: str, seconds: float) -> float:
     """Return the mean time of a repetition in this process."""
     torch.manual_seed(0)
     repeat = CASES[name]()
-    for _ in range(WARM_UP):
+    share = LLAMA_SHARE if name == "llama" else 1
+    for _ in range(WARM_UP // share):
         repeat()
     wait_for_rivals()
     began_s, count = read_clock(), 0
     while read_clock() - began_s < seconds or not count:
-        for _ in range(REPETITIONS):
+        for _ in range(REPETITIONS // share):
             repeat()
-        count += REPETITIONS
+        count += REPETITIONS // share
     return (read_clock() - began_s) / count
 
 
