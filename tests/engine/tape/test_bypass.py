@@ -349,13 +349,13 @@ def test_a_graph_that_a_bypass_has_hidden_is_not_taken_for_that_of_an_acting_pol
     actor = Actor()
     with mh.accelerate() as acceleration:
         follower = acceleration._follower
-        for _ in range(2):
+        for _ in range(3):
             for _ in range(300):
                 actor(torch.ones(4))
             assert follower.store.idle_calls.sites
             follower.settle()
             follower.bypass.begin()
-            loss = actor.last(torch.ones(3, 64)).sum()
+            loss = actor.last.weight.sum()
             follower.bypass.end()
             loss.backward()
 

@@ -176,7 +176,7 @@ def test_a_recording_that_takes_many_steps_waits_until_a_share_of_the_training_p
     with mh.accelerate(model) as acceleration:
         for count in range(200):
             model(torch.ones(2, 4)).sum().backward()
-            if step == 9:
+            if count == 9:
                 assert acceleration.report().torch_steps == {backoff.RARE.text: 1, policy.TOO_COSTLY.text: 9}
                 assert acceleration._follower.store.decisions.logs == 1
     assert acceleration.report().native_steps > 100

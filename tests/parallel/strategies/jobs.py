@@ -337,30 +337,18 @@ def by_torch(model: nn.Module, loss_function: Any, inputs: Any, target: torch.Te
     return loss
 
 
-def by_engine(name: str, model: nn.Module, loss_function: Any, inputs: torch.Tensor) -> Any:
-    """The same of another engine, which writes to gradients that are there."""
-    for p in model.parameters():
-        p.grad = torch.zeros_like(p) if p.requires_grad else None
-    step = engines.load(name)().start(model, loss_function).step
-    assert step.prepare(inputs) == ""
-    for p in model.parameters():
-        p.grad = p.grad if id(p) in step.written else None
-    return lambda model, loss_function, inputs, target: step(inputs, target, part=1.0, add=False)
-
-
 def plain(spec: dict[str, Any]) -> dict[str, Any]:
     """The joined batches in one process, by torch alone, or with gradients of another engine."""
     model, opt = build(spec)
     scheduler = torch.optim.lr_scheduler.StepLR(opt, 2, 0.5) if spec["schedule"] else None
     loss_function = LOSSES[spec["loss"]]
     parameters, losses = [], []
-    passes = by_torch
-    if spec["engine"] != "eager":
-        passes = by_engine(spec["engine"], model, loss_function, batches(spec)[0][0])
+    follower = engines.load(spec["engine"])().start(model, loss_function).follower
     for inputs, target in batches(spec):
-        # The other engines write where a gradient lies.
-        opt.zero_grad(set_to_none=spec["engine"] == "eager" and not spec.get("goes on with zero"))
-        loss = passes(model, loss_function, inputs, target)
+        opt.zero_grad(set_to_none=not spec.get("goes on with zero"))
+        if follower is not None:
+            follower.begin()
+        loss = by_torch(model, loss_function, inputs, target)
         if spec["clip"] is not None:
             torch.nn.utils.clip_grad_norm_(model.parameters(), spec["clip"])
         for p in model.parameters():
@@ -371,6 +359,7 @@ def plain(spec: dict[str, Any]) -> dict[str, Any]:
             scheduler.step()
         parameters.append(vector(model.parameters()))
         losses.append(loss.item())
+    stop_native_engine(model)
     return {"parameters": parameters, "losses": losses, "buffers": [b.clone() for b in model.buffers()]}
 
 

@@ -84,9 +84,11 @@ def _lower_max_pool(builder: Builder, results: Sequence[View], y: View, *options
     require(relu is None or flow.are_unchanged(relu.args[:1], after=relu))
     axes = pooling.describe_max_pool(y, results[0], options)
     require(all(a.kernel == 2 and _is_plain(a) and (a.size - 1) * a.stride + 2 <= a.source for a in axes))
-    sides = [ConvAxis(x.shape[2:][i], y.shape[2:][i], weight.shape[2:][i], stride[i], padding[i], 1) for i in (0, -1)]
+    rows, columns = (
+        ConvAxis(x.shape[2:][i], y.shape[2:][i], weight.shape[2:][i], stride[i], padding[i], 1) for i in (0, -1)
+    )
     is_last = not weight.is_dense() and weight.is_dense(pooling.ORDER)
-    problem = ConvProblem(x.shape[0], 1, weight.shape[1], weight.shape[0], *sides, True, is_last, builder.threads)
+    problem = ConvProblem(x.shape[0], 1, weight.shape[1], weight.shape[0], rows, columns, True, is_last, threads=1)
     operands, floor = (x, weight if is_last else builder.dense(weight)), 0.0 if relu else -math.inf
     with pooling.open_max_pool(builder, *results) as (out, winners):
         pooled = Pooled(out, winners, axes)
