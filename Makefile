@@ -59,7 +59,7 @@ test-wide test-e2e test-all test-measuring test-rare test-generated test-lowest 
 help: ## this list
 	@sed -n 's/^\([a-z0-9%-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
 
-demo: native ## an unedited script in plain PyTorch and with manyhands, on one core and on all
+demo: native ## an unedited script in plain PyTorch and with manyhands, on one core, on all, and on a GPU
 	@PYTHONPATH=$(dir $(lastword $(MAKEFILE_LIST))) $(BIN)/python -m benchmarks.demo $(ARGS)
 
 study: native ## how much faster than PyTorch a network trains here, and with which plan

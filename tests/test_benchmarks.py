@@ -1,5 +1,6 @@
 """The benchmarks of models and whole trainings run, and their candidates train the same model."""
 
+import importlib
 import json
 import pstats
 import statistics
@@ -15,6 +16,22 @@ ROOT = Path(__file__).parents[1]
 def run(module, *options, timeout_s=580):
     command = [sys.executable, "-m", f"benchmarks.{module}", *options]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=timeout_s)
+
+
+@pytest.mark.slow
+def test_the_demo_also_trains_on_a_gpu_and_compares_there(monkeypatch, capsys):
+    """The CPU stands in for the GPU."""
+    demo = importlib.import_module("benchmarks.demo")
+    translated = *demo.ACCELERATE, "--cuda-as-cpu"
+    monkeypatch.setattr(demo, "ACCELERATE", translated)
+    monkeypatch.setattr(demo, "PROGRAMS", dict.fromkeys(demo.PROGRAMS, translated))
+    monkeypatch.setattr(demo.torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(demo.torch, "get_num_threads", lambda: 1)
+    monkeypatch.setattr(sys, "argv", ["demo", "--epochs", "1"])
+    assert demo.main() == 0
+    output = capsys.readouterr().out
+    assert [line.split()[0] for line in output.splitlines() if "×" in line] == ["1", "GPU"]
+    assert "MANYHANDS_GRAPHS=1 manyhands accelerate" in output
 
 
 IMPORT_EACH = """

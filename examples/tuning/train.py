@@ -13,9 +13,10 @@ from torch.utils.data import default_collate
 import manyhands as mh
 
 
-def load_digits():
+def load_digits(device="cpu"):
     digits = mh.data.load("digits")
-    return [default_collate([part[i] for i in range(len(part))]) for part in (digits.train, digits.test)]
+    parts = [default_collate([part[i] for i in range(len(part))]) for part in (digits.train, digits.test)]
+    return [(images.to(device), labels.to(device)) for images, labels in parts]
 
 
 def build_model():
@@ -24,14 +25,14 @@ def build_model():
     )
 
 
-def train(lr, seed=0, epochs=30):
+def train(lr, seed=0, epochs=30, device="cpu"):
     """Return a trained model and its accuracy on the held-out digits."""
     torch.manual_seed(seed)
-    (images, labels), (held_images, held_labels) = load_digits()
-    model = build_model()
+    (images, labels), (held_images, held_labels) = load_digits(device)
+    model = build_model().to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9)
     for _ in range(epochs):
-        for batch in torch.randperm(len(images)).split(64):
+        for batch in torch.randperm(len(images)).to(device).split(64):
             optimizer.zero_grad()
             F.cross_entropy(model(images[batch]), labels[batch]).backward()
             optimizer.step()
@@ -46,5 +47,6 @@ if __name__ == "__main__":
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lr", type=float, default=0.03)
     parser.add_argument("--epochs", type=int, default=30)
+    parser.add_argument("--device", default="cpu")
     model, _ = train(**vars(parser.parse_args()))
     torch.save(model.state_dict(), "model.pt")
