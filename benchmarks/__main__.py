@@ -104,7 +104,7 @@ def main() -> int:
     for name, variable in PROGRAM_FILES.items():
         if variable in os.environ and not options.quick:
             module = f"commands.{name}" if name in ("sweeps", "searches") else "engine.programs"
-            commands[name] = [module, os.path.abspath(os.environ[variable]), *["--record-modes"] * (name == "programs")]
+            commands[name] = [module, os.path.abspath(os.environ[variable])]
     labels = {name: {name, command[0].partition(".")[0]} for name, command in commands.items()}
     for name in HEADLINE:
         labels[name].add("headline")

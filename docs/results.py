@@ -25,10 +25,7 @@ MEAN, SPEEDUP, MEMORY = "geometric mean", "plain / ours", "memory, ours / plain"
 #: In the title of a program on which the engine is not tuned.
 HELD_OUT = "†"
 
-GAIN_COLUMNS = (
-    *(f"2 at {rate}" for rate in ("100 Mbit/s", "1 Gbit/s", "10 Gbit/s")),
-    *(f"{hosts} at {rate}" for rate in ("1 Gbit/s", "10 Gbit/s") for hosts in (4, 16, 64)),
-)
+GAIN_COLUMNS = "2 at 100 Mbit/s", *(f"{hosts} at {rate}" for hosts in (2, 16) for rate in ("1 Gbit/s", "10 Gbit/s"))
 
 Figures = Mapping[str, Any]
 Format = Callable[[float], str]
@@ -37,6 +34,11 @@ Format = Callable[[float], str]
 def load(name: str) -> dict[str, Any]:
     """Return a stored result."""
     return json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
+
+
+def describe_origin(result: Mapping[str, Any]) -> str:
+    """Return where a stored result comes from."""
+    return f"at commit {result['commit']}, on {result['cores']} cores: {result['processor']}"
 
 
 def get_median(value: Any) -> float:
@@ -87,7 +89,8 @@ def format_cell(value: Any, form: Format) -> str:
 
 def format_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format a Markdown table."""
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
+    first, *others = (f"| {' | '.join(cells)} |" for cells in (header, *rows))
+    return "\n".join([first, "|---" * len(header) + "|", *others])
 
 
 # -- tables of one benchmark -------------------------------------------------------------------------------------------
@@ -107,8 +110,7 @@ def make_table(name: str, subject: str, columns: Mapping[str, tuple[Any, Format]
     for title, mean in ((title, x) for title, x in result["figures"].items() if MEAN in title):
         cells = (format_cell(mean.get(key), form) for key, form in columns.values())
         rows.append([f"**{title}**", *(cell and f"**{cell}**" for cell in cells)])
-    source = f"`{result['command']}` at commit {result['commit']}, on {result['cores']} cores: {result['processor']}."
-    return f"{format_table([subject, *columns], rows)}\n\n{source}"
+    return f"{format_table([subject, *columns], rows)}\n\n`{result['command']}` {describe_origin(result)}."
 
 
 def divide(over: str, under: str) -> Callable[[Figures], float]:
@@ -116,19 +118,9 @@ def divide(over: str, under: str) -> Callable[[Figures], float]:
     return lambda figures: get_median(figures[over]) / get_median(figures[under])
 
 
-def compare(plain: str, ours: str) -> dict[str, tuple[Any, Format]]:
-    """Return the columns of both times and their ratio."""
-    return {plain: ("plain", format_time), ours: ("ours", format_time), "speed-up": (SPEEDUP, format_ratio)}
-
-
-def get_rival_s(figures: Figures) -> float:
-    """Return the step of the fastest rival."""
-    return get_median(figures[figures["rival"]])
-
-
-def compare_modes(figures: Figures) -> float | str:
-    """Return the time of the faster mode of recording over ours. One that is a tenth slower has no time."""
-    return min((figures[mode] / figures["ours"] for mode in ("always", "never") if mode in figures), default="> 1.1×")
+def compare(plain: str) -> dict[str, tuple[Any, Format]]:
+    """Return the columns of the rival's time and the speed-up."""
+    return {plain: ("plain", format_time), "speed-up": (SPEEDUP, format_ratio)}
 
 
 def describe_held_out() -> str:
@@ -167,17 +159,10 @@ def describe_compressors() -> str:
 
 def format_claims(rows: Sequence[tuple[str, str, Mapping[str, Any]]]) -> str:
     """Format a table of claims, each with its figure and the stored result that has it."""
-    lines = [
-        [
-            claim,
-            cell,
-            f"`{result['command'].removeprefix('python -m ').removesuffix(' --write')}`",
-            result["processor"],
-            result["commit"],
-        ]
-        for claim, cell, result in rows
-    ]
-    return format_table(["claim", "result", "`python -m`", "processor", "commit"], lines)
+    commands = dict.fromkeys(f"`{x['command'].removeprefix('python -m ').removesuffix(' --write')}`" for *_, x in rows)
+    origins = "; and ".join(dict.fromkeys(describe_origin(result) for *_, result in rows))
+    table = format_table(["claim", "result"], [row[:2] for row in rows])
+    return f"{table}\n\n`python -m` with {', '.join(commands)}, {origins}."
 
 
 def make_claims(*claims: tuple[str, str, str, str, Format]) -> str:
@@ -217,7 +202,7 @@ HEADLINES: tuple[tuple[str, str, str, Any], ...] = (
     ),
     ("the same", "manyhands on one host", "ddp_steps", "one host / ours"),
     (
-        "a step of [an encoder with adapters](#several-hosts) on two hosts at 100 Mbit/s",
+        "a step of an encoder with adapters on two hosts at 100 Mbit/s",
         "manyhands on one host",
         "ddp_adapters",
         "one host / ours",
@@ -230,7 +215,7 @@ def make_headlines() -> str:
     rows, origins = [], set()
     for subject, rival, name, quantity in HEADLINES:
         result = load(name)
-        origins.add(f"at commit {result['commit']}, on {result['cores']} cores: {result['processor']}")
+        origins.add(describe_origin(result))
         cases = [figures for title, figures in result["figures"].items() if MEAN not in title]
         gains = [quantity(x) if callable(quantity) else get_median(x[quantity]) for x in cases]
         extremes = [format_ratio(pick(gains)) if len(gains) > 1 else "" for pick in (min, max)]
@@ -243,22 +228,11 @@ def make_headlines() -> str:
 
 RATIO, TIME, PLAIN = format_ratio, format_time, with_unit("")
 REPLAYS = {"steps replayed": ("replayed", format_share), "peak memory, ours / plain": (MEMORY, RATIO)}
-MODES = {"against `always` or `never`": (compare_modes, RATIO)}
 WHOLE_COMMAND = {"of the whole command": (f"whole command, {SPEEDUP}", RATIO)}
-LONG_TRAININGS = compare("plain", "accelerated") | WHOLE_COMMAND | {"peak memory, ours / plain": (MEMORY, RATIO)}
-OUR_STEPS = {
-    "accelerate": "`mh.accelerate`",
-    "loop": "your loop, 2 workers",
-    "train": "`mh.train`, 2 workers",
-    "replace": "`mh.operators.replace`",
-}
 OPERATORS = (
     ("GRU, 2 layers of 128, 64 steps, batch 8", "recurrent", "one core, GRU.*batch 8", "torch / ours", RATIO),
     ("LSTM of the same size", "recurrent", "one core, LSTM.*batch 8", "torch / ours", RATIO),
-    ("GRU, batch 32", "recurrent", "one core, GRU.*batch 32", "torch / ours", RATIO),
-    ("LSTM, batch 32", "recurrent", "one core, LSTM.*batch 32", "torch / ours", RATIO),
     ("LSTM of 4 layers as a wavefront on 2 cores", "recurrent", "two cores, LSTM.*batch 8", "torch / wave", RATIO),
-    ("2,000 steps in a tenth of the memory, over keeping all", "recurrent", "budget", "time.*keeping all", RATIO),
     ("`int8` forward, 2048→2048, batch 1", "linear", "8 bits.*batch 1$", "^torch / ours", RATIO),
     ("the same, batch 64", "linear", "8 bits.*batch 64", "^torch / ours", RATIO),
     ("the same against PyTorch's own `int8`", "linear", "8 bits.*batch 64", "int8 / ours", RATIO),
@@ -274,103 +248,38 @@ WORKERS = (
     ("all-reduce of a million floats between 2 workers", "collectives", "1,000,000", "^shared$", TIME),
     ("the same over gloo", "collectives", "1,000,000", "^gloo$", TIME),
     ("the same over MPI", "collectives", "1,000,000", "^mpi$", TIME),
-    ("barrier of 8 workers on 2 cores", "collectives", "barrier", "shared, 8 workers", TIME),
     ("`hogwild`: 2 workers against 1", "hogwild", "each sample", "one worker / lock-free", RATIO),
-    ("`hogwild` against the same with updates in turn", "hogwild", "each sample", "round_robin / lock-free", RATIO),
     ("`asynchronous`, updates of 1 MB: shared memory against gloo", "relaxed", "1 MB", "gloo / shared", RATIO),
     ("with random delays: `ssp` against lock-step", "relaxed", "slowed down", "lock-step / ssp", RATIO),
     ("a step with one of two cores half taken, over the ideal: `--shares auto`", "shares", "", "^auto / ideal", RATIO),
     ("the same with equal shares", "shares", "", "^equal / ideal", RATIO),
     ("a transformer block on `tensor=2` against PyTorch's DTensor", "tensor", "^block", "DTensor.* / ours", RATIO),
     ("a step of `pipeline=2` with 4 micro-batches", "pipeline", "^large.*m = 4", "^ours, one_f_one_b$", TIME),
-    ("one worker with the same micro-batches", "pipeline", "^large.*m = 4", "^one worker$", TIME),
     ("one worker with the whole batch at once", "pipeline", "^large.*m = 4", "^one worker, full batch$", TIME),
-    ("a step of `pipeline=2` with 16 such micro-batches", "pipeline", "^large.*m = 16", "^ours, one_f_one_b$", TIME),
-    ("one worker with the same micro-batches", "pipeline", "^large.*m = 16", "^one worker$", TIME),
-    ("one worker with the whole batch at once", "pipeline", "^large.*m = 16", "^one worker, full batch$", TIME),
     ("`pipeline=2` against PyTorch's, 4 micro-batches", "pipeline", "^large.*m = 4", "torch, one_f_one_b /", RATIO),
-    ("the same with stages of under a millisecond", "pipeline", "^small.*m = 4", "torch, one_f_one_b /", RATIO),
     ("`ampnet`: 4 keys against 1", "ampnet", "", "keys = 4 / keys = 1", RATIO),
     ("peak memory of a worker over one worker's, `tensor=2`", "memory", "^tensor=2$", "^of one", RATIO),
-    ("the same, `pipeline=2`", "memory", "^pipeline=2$", "^of one", RATIO),
-    ("the same, `--shard 3`", "memory", "shard=3", "^of one", RATIO),
     ("copies of parameters and optimizer state that 4 workers hold", "memory", "^4 workers", "copies", PLAIN),
     ("AlexNet on 8 workers, sent in a step: data parallelism", "hybrid", "^AlexNet", "^data par", format_bytes),
     ("the same with `one_weird_trick`", "hybrid", "^AlexNet", "scheme a", format_bytes),
-    ("`import manyhands`", "startup", "", "import manyhands'$", with_unit("ms")),
 )
 COMPRESSION = (
     *(
         (f"encoding and decoding a million floats, `{name}`", "compression", f"^{pattern}", "seconds", TIME)
         for name, pattern in (("top_k", "top_k"), ("int8", "int8"), ("qsgd", "qsgd$"), ("entropy", "entropy.*int8"))
     ),
-    ("fewer bytes by `strom`, `cnn` on MNIST", "compressed_accuracy", "^cnn, strom", "fewer", RATIO),
-    ("the same for a perceptron", "compressed_accuracy", "^perceptron, strom", "fewer", RATIO),
-    ("a step of 15 million parameters over 100 Mbit/s, DDP", "slow_link", "DDP dense", "step", TIME),
-    ("the same with our `top_k(ratio=0.001)`", "slow_link", r"^top_k\(ratio=0.001", "step", TIME),
-)
-HOSTS = (
-    ("from `manyhands run` to the first step, 3 hosts", "start", "", "manyhands run", with_unit("s")),
-    ("the same for `manyhands train`", "start", "", "manyhands train", with_unit("s")),
-    ("a first start with 50,000 files of 1 KB, over `tar` through ssh", "files", "", "/ tar over ssh", RATIO),
-    ("a barrier with those files unchanged", "files", "", "a barrier", with_unit("ms")),
-    ("error of the predicted step at 1,000, 100 and 20 Mbit/s", "prediction", "all cases", "mean err", with_unit("%")),
-    ("wrong answers to whether the second host pays", "prediction", "all cases", "wrong advice", PLAIN),
-    ("a frozen encoder with adapters at 100 Mbit/s, against one host", "ddp_adapters", "adapters", "one host /", RATIO),
-    ("a GPT of 6 × 384 as a pipeline at 100 Mbit/s, against one host", "pipeline_hosts", "step", "one / two", RATIO),
-    ("streaming `diloco`: fewer bytes than `synchronous`", "streaming_diloco", "", "payload bytes", RATIO),
-    ("its validation loss above that of `synchronous`", "streaming_diloco", "", "loss above", with_unit("%")),
-    ("its time spent computing", "streaming_diloco", "", "computing", with_unit("%")),
-    ("its speed to that loss, against one host", "streaming_diloco", "", "one host / two", RATIO),
-    ("the same against DDP", "streaming_diloco", "", "DDP", RATIO),
 )
 
 TABLES: dict[str, Callable[[], str]] = {
     "headline": make_headlines,
-    "programs": partial(
-        make_table, "programs", "program", compare("`python`", "`manyhands accelerate`") | MODES | REPLAYS
-    ),
+    "programs": partial(make_table, "programs", "program", compare("PyTorch") | REPLAYS),
     "held out": describe_held_out,
     "compressors": describe_compressors,
     "applications": partial(
         make_table,
         "applications",
         "library, training",
-        compare("plain", "accelerated") | REPLAYS | {"arithmetic in programs": ("in programs", format_share)},
-    ),
-    "ported": partial(
-        make_table,
-        "ported",
-        "program",
-        compare("port", "`--cuda-as-cpu`") | {"largest relative difference of a loss": ("loss difference", PLAIN)},
-    ),
-    "half precision": partial(
-        make_table,
-        "half_precision",
-        "training",
-        compare("plain", "accelerated")
-        | {"in the second half": (divide("second half, plain", "second half, ours"), RATIO)}
-        | REPLAYS,
-        is_sorted=False,
-    ),
-    "compiled": partial(
-        make_table, "compiled", "program", compare("`python`", "`manyhands accelerate`") | REPLAYS, is_sorted=False
-    ),
-    "fine-tunings with AVX2": partial(make_table, "fine_tunings_avx2", "training", LONG_TRAININGS),
-    "fine-tunings without padding": partial(make_table, "unpadded_avx2", "training", LONG_TRAININGS),
-    "image models with AVX2": partial(make_table, "image_models_avx2", "model", LONG_TRAININGS),
-    "image models with AVX-512": partial(make_table, "image_models_avx512", "model", LONG_TRAININGS),
-    "own products": partial(
-        make_claims,
-        ("a step without MKL, over the same with it, AVX2", "own_products", "avx2", "", RATIO),
-        ("the same, AVX-512", "own_products", "avx512", "", RATIO),
-    ),
-    "sweeps": partial(
-        make_table,
-        "sweeps",
-        "program",
-        {"a shell's loop": ("loop", TIME), "`xargs`": ("xargs", TIME), "`manyhands sweep`": ("ours", TIME)}
-        | {"speed-up": ("loop / ours", RATIO), "against `xargs`": ("xargs / ours", RATIO)},
+        compare("PyTorch") | REPLAYS,
     ),
     "searches": partial(
         make_table,
@@ -379,31 +288,6 @@ TABLES: dict[str, Callable[[], str]] = {
         {"the grid": ("grid", TIME), "its good points": ("good points", with_unit("")), "Optuna": ("optuna", TIME)}
         | {"`manyhands sweep`": ("ours", TIME), "speed-up": ("grid / ours", RATIO)}
         | {"against Optuna": ("optuna / ours", RATIO)},
-    ),
-    "sweep start": partial(
-        make_table,
-        "sweep_start",
-        "level",
-        {"a trial in an empty project": ("empty", TIME), "added to each trial": ("added to each", TIME)}
-        | {"added to a command of one trial": ("added to the first", TIME)},
-        is_sorted=False,
-    ),
-    "sweep limits": partial(
-        make_claims,
-        ("eight seeds on two hosts of one core, against one host", "sweep_hosts", "", "one / two", RATIO),
-        ("1,000 trials of an empty script", "sweep_size", "^1,000", "seconds", TIME),
-        ("10,000 such trials", "sweep_size", "^10,000", "seconds", TIME),
-        ("the command's peak memory with 1,000", "sweep_size", "^1,000", "peak_B", format_bytes),
-        ("the same with 10,000", "sweep_size", "^10,000", "peak_B", format_bytes),
-    ),
-    "chats": partial(make_table, "chat_memory", "command", {"peak memory": ("peak_B", format_bytes)}, is_sorted=False),
-    "torchrun": partial(make_table, "torchrun", "script", compare("torchrun", "`manyhands run`")),
-    "script workers": partial(
-        make_table,
-        "script_workers",
-        "command with",
-        {"time": ("seconds", TIME), "memory of all processes": ("memory", format_bytes)},
-        is_sorted=False,
     ),
     "ddp steps": partial(
         make_table,
@@ -424,42 +308,14 @@ TABLES: dict[str, Callable[[], str]] = {
         | {name: (name, RATIO) for name in GAIN_COLUMNS},
         is_sorted=False,
     ),
-    "ddp strategy": partial(
-        make_table,
-        "ddp_strategy",
-        "recipe",
-        {name: (f"{name}, seconds", TIME) for name in ("one host", "ours")}
-        | {"its steps": ("one host, steps", "{:,.0f}".format), "our steps": ("ours, steps", "{:,.0f}".format)}
-        | {"speed-up": ("one host / ours", RATIO)},
-    ),
     "trainings": partial(
         make_table,
         "trainings",
         "training",
-        compare("plain", "accelerated")
+        compare("PyTorch")
         | {"against tuned PyTorch": ("best rival / ours", RATIO)}
         | WHOLE_COMMAND
-        | {"of its evaluations": (f"evaluation, {SPEEDUP}", RATIO), "peak memory, ours / plain": (MEMORY, RATIO)},
-    ),
-    "steps": partial(
-        make_table,
-        "steps",
-        "model",
-        {"fastest rival": ("rival", str), "its step": (get_rival_s, TIME)}
-        | {title: (f"speed-up, {name}", RATIO) for name, title in OUR_STEPS.items()},
-        is_sorted=False,
-    ),
-    "exchange": partial(
-        make_table,
-        "exchange",
-        "model",
-        {
-            "fastest rival": ("rival", str),
-            "its step": (get_rival_s, TIME),
-            "eager engine, shared memory": ("speed-up, exchange", RATIO),
-            "native engine, gloo": ("speed-up, gloo", RATIO),
-        },
-        is_sorted=False,
+        | {"peak memory, ours / plain": (MEMORY, RATIO)},
     ),
     "cores": partial(
         make_table,
@@ -467,43 +323,18 @@ TABLES: dict[str, Callable[[], str]] = {
         "model",
         {
             "one core": ("ours 1", format_time),
-            "its estimate": ("estimate 1", format_time),
             "two cores": ("ours 2", format_time),
-            "their estimate": ("estimate 2", format_time),
             "one of two cores is busy": ("busy", RATIO),
             "four threads on one core": ("crowded", RATIO),
         },
         is_sorted=False,
     ),
-    "estimated cores": partial(
-        make_table,
-        "cores",
-        "model",
-        {
-            "16 cores, PyTorch": ("plain estimate 16", format_time),
-            "16 cores, manyhands": ("estimate 16", format_time),
-            "gain over one core": ("estimated gain", RATIO),
-            "that of the kernels alone": ("kernels' gain", RATIO),
-            "the same on 6 + 8 cores": ("unequal cores", RATIO),
-        },
-        is_sorted=False,
-    ),
-    "small steps": partial(make_table, "small_steps", "work", compare("plain", "accelerated")),
-    "evaluations": partial(make_table, "evaluations", "model", compare("plain", "accelerated")),
-    "shortcuts": partial(
-        make_table, "shortcuts", "shortcut", {"program": ("program", str), "speed-up": ("speed-up", RATIO)}
-    ),
-    "partitions": partial(
-        make_table,
-        "partitions",
-        "partition",
-        {"eager": ("eager", TIME), "native": ("native", TIME), "speed-up": (divide("eager", "native"), RATIO)},
-    ),
+    "small steps": partial(make_table, "small_steps", "work", compare("PyTorch")),
     "features": partial(
         make_table,
         "features",
         "feature",
-        {"the rival": ("plain", TIME), "manyhands": ("ours", TIME), "speed-up": (SPEEDUP, RATIO)}
+        compare("the rival")
         | {"on the small input": (f"small, {SPEEDUP}", RATIO), "memory": (MEMORY, RATIO)}
         | {"growth": (lambda x: f"{x['growth of time']:.1f}×, {x['growth of memory']:.1f}×", str)},
         is_sorted=False,
@@ -511,9 +342,10 @@ TABLES: dict[str, Callable[[], str]] = {
     "operators": partial(make_claims, *OPERATORS),
     "workers": partial(make_claims, *WORKERS),
     "compression": partial(make_claims, *COMPRESSION),
-    "hosts": partial(make_claims, *HOSTS),
-    "predictions": partial(make_validations, "trials", "search", "measured", "memory", "asynchronous"),
-    "published": partial(make_validations, "published", "language_models", "scale", "costs"),
+    "predictions": partial(
+        make_validations,
+        *("trials", "search", "measured", "memory", "asynchronous", "published", "language_models", "scale", "costs"),
+    ),
 }
 
 

@@ -205,7 +205,7 @@ def test_the_results_and_the_readmes_figures_are_the_stored_ones():
     for name in script["PICTURED"]:
         cases = [x for title, x in script["load"](name)["figures"].items() if script["MEAN"] not in title]
         assert all(script["format_ratio"](script["get_median"](case["plain / ours"])) in picture for case in cases)
-    for name in ("programs", "applications", "torchrun"):
+    for name in ("programs", "applications"):
         assert f"{script['load'](name)['figures']['geometric mean']['plain / ours']:.2f} times" in readme
 
 

@@ -22,7 +22,7 @@ from manyhands._internal.host.cpus import read_queued_s
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import describe_host, name_hosts
 
-#: What we advise where gradients take too long to send. docs/results.md has the measurements.
+#: What we advise where gradients take too long to send. `benchmarks.hosts.ddp_strategy` times it.
 SLOW_LINK_STRATEGY = "local(every=8, overlap=True, compress='int8')"
 #: The steps after `WARM_UP_STEPS` are timed, and then the later half each time that their number has doubled.
 WARM_UP_STEPS, MAX_TIMED_STEPS = 4, 512

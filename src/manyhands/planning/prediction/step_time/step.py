@@ -45,7 +45,7 @@ from manyhands.planning.simulation.result import VirtualTrace
 from manyhands.training.plan import ResolvedPlan
 from manyhands.training.plan.shares import parse_proportions
 
-#: Relative errors by the source of an estimate, from validation (docs/results.md). ``formula``: how far α-β formulas
+#: Relative errors by the source of an estimate, from ``make validate``. ``formula``: how far α-β formulas
 #: were from measured curves. ``roofline``: the error on published tables, without a fitted constant.
 ERRORS_BY_SOURCE = {
     **{"measured": 0.03, "grid": 0.05, "operators": 0.08, "roofline": 0.6},
