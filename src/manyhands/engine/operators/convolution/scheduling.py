@@ -33,11 +33,12 @@ BOX_FLOATS = 32_768
 MIN_PIXELS = 256
 MAX_PIXELS = 1024
 #: The outputs of a tile, by the kernel's size and stride for images, and by its size for sequences.
-IMAGE_TILES = {(3, 1): (2, 4), (5, 1): (2, 4), (3, 2): (4,)}
+IMAGE_TILES = {(3, 1): (2, 4), (5, 1): (2,), (3, 2): (4,)}
+#: Tiles of eight points round too much for gradients, whose small elements Adam magnifies.
+FORWARD_TILES = IMAGE_TILES | {(5, 1): (2, 4)}
 SEQUENCE_TILES = {2: (5,), 3: (4,), 4: (3,), 5: (2,)}
-#: A strided tile has more points than its filters. The widest tiles are not compiled for scattering.
+#: A strided tile has more points than its filters.
 STRIDED_FILTER_POINTS = 36
-WIDEST_TILE = 4, 5
 #: Transformed filters are shared if `MIN_SHARING_PARTS` parts need the same ones, of at most `MAX_SHARED_FLOATS`.
 MIN_SHARING_PARTS, MAX_SHARED_FLOATS = 4, 2**20
 #: Cycles for one vector that another core has written.
@@ -116,11 +117,10 @@ def list_choices(problem: ConvProblem, which: ConvPass) -> Iterator[KernelChoice
         if job.sources >= _vector_width() and (which is not ConvPass.WEIGHT_GRADIENT or pixels.height == 1):
             yield _plan_implicit(problem, job, by_taps=True)
         if which is not ConvPass.INPUT_GRADIENT or not is_strided:
-            yield from (_plan_winograd(problem, job, tile, scatters=False) for tile in _list_tiles(problem))
+            yield from (_plan_winograd(problem, job, tile, scatters=False) for tile in _list_tiles(problem, which))
     if which is ConvPass.INPUT_GRADIENT and problem.y.kernel > 1 and _tiles_cover_inputs(problem):
         for job in _list_shares(problem, which, problem.output_pixels, max_parts=problem.batch):
-            tiles = (tile for tile in _list_tiles(problem) if (tile, problem.x.kernel) != WIDEST_TILE)
-            yield from (_plan_winograd(problem, job, tile, scatters=True) for tile in tiles)
+            yield from (_plan_winograd(problem, job, tile, scatters=True) for tile in _list_tiles(problem, which))
 
 
 def _vector_width() -> int:
@@ -141,12 +141,13 @@ def _list_shares(
                 yield _JobShape(which, pixels, parts, slices, sources, ceil_div(panels, slices), vectors * width)
 
 
-def _list_tiles(problem: ConvProblem) -> tuple[int, ...]:
+def _list_tiles(problem: ConvProblem, which: ConvPass) -> tuple[int, ...]:
     y, x = problem.y, problem.x
     if y.kernel == 1:
         return SEQUENCE_TILES.get(x.kernel, ()) if y.stride == x.stride == 1 else ()
     is_square = (y.kernel, y.stride) == (x.kernel, x.stride) and y.dilation == x.dilation == 1
-    return IMAGE_TILES.get((x.kernel, x.stride), ()) if is_square else ()
+    tiles = FORWARD_TILES if which is ConvPass.FORWARD else IMAGE_TILES
+    return tiles.get((x.kernel, x.stride), ()) if is_square else ()
 
 
 def _tiles_cover_inputs(problem: ConvProblem) -> bool:
