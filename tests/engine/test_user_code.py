@@ -14,10 +14,10 @@ from torch.nn.utils import parametrize
 from torch.overrides import TorchFunctionMode
 
 import manyhands as mh
+from manyhands._internal.channels_last import ChannelsLast
 from manyhands.engine.kernels.bindings import library
 from manyhands.engine.native import NativeEngine
 from manyhands.engine.patches.layers import use_native_layers
-from manyhands.tasks.models.architectures.cnn import ChannelsLast
 from tests.engine.test_native import CLASSES, Run, batch, compare_with_eager
 from tests.scripts.user_loop.running import count_native_nodes
 

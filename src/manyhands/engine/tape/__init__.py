@@ -27,6 +27,7 @@ from manyhands.engine.tape.follow.attachment import iter_parameters
 from manyhands.engine.tape.follow.follower import Follower
 from manyhands.engine.tape.follow.replaced import find_replaced_function
 from manyhands.engine.tape.follow.single_calls.products import find_unhooked_gradient
+from manyhands.engine.tape.follow.stock_steps import StockSteps
 from manyhands.engine.tape.ir.memory import make_untracked_alias
 from manyhands.engine.tape.ir.reasons import BACKWARD_ARGUMENTS, Reason
 from manyhands.engine.tape.policy.ledger import slow_step_listeners
@@ -55,6 +56,7 @@ __all__ = [
     "NativePass",
     "NativeRegion",
     "Reason",
+    "StockSteps",
     "UnreadableValue",
     "allow_concurrent_writes",
     "find_replaced_function",

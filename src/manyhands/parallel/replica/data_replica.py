@@ -58,8 +58,7 @@ from manyhands.tasks.models.losses import LossTerms, UserLoss, get_model_loss
 
 if TYPE_CHECKING:
     from manyhands.engine.blocks import NativeBlocks
-    from manyhands.engine.tape import Follower
-    from manyhands.engine.tape.follow.stock_steps import StockSteps
+    from manyhands.engine.tape import Follower, StockSteps
 
 log = logging.getLogger(__name__)
 

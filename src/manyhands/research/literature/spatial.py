@@ -36,6 +36,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands._internal.channels_last import ChannelsLast
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat.modules import BUFFER_TABLE, PARAMETER_TABLE, own_buffers, own_parameters
 from manyhands.communication.autograd_collectives import (
@@ -52,7 +53,6 @@ from manyhands.errors import BadInput
 from manyhands.parallel.partitions.tensor.modules import PartitionedModules, replace_module
 from manyhands.parallel.partitions.tensor.sequence import flatten_sequential, is_elementwise
 from manyhands.parallel.replica.sync_batch_norm import track_statistics
-from manyhands.tasks.models.architectures.cnn import ChannelsLast
 
 Bounds = list[tuple[int, int]]
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.channels_last import ChannelsLast
 from manyhands._internal.patching import handlers_in_replays
 from manyhands._internal.torch_compat.modules import (
     has_call_hooks,
@@ -23,7 +24,6 @@ from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.kernels.bindings.walker import WalkerRow
 from manyhands.engine.operators.common.user_code import CALL_METHODS, find_user_method
 from manyhands.engine.tape.follow.replaced import is_foreign
-from manyhands.tasks.models.architectures.cnn import ChannelsLast
 
 #: Their ``forward`` reads only their attributes and its argument's shape, and has no effect of its own.
 STOCK_CLASSES = frozenset({

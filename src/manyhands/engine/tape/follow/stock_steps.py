@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.channels_last import ChannelsLast
 from manyhands.engine.kernels.bindings import walker as w
 from manyhands.engine.kernels.bindings.walker import Table
 from manyhands.engine.tape.follow.follower import Follower
@@ -17,7 +18,6 @@ from manyhands.engine.tape.follow.stock_jumps import call_in_step
 from manyhands.engine.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engine.tape.policy.store import ProgramStore
 from manyhands.engine.tape.replay.steps import TapeReplay
-from manyhands.tasks.models.architectures.cnn import ChannelsLast
 
 _MODULE, _X, _TARGET = map(w.argument, range(3))
 

@@ -11,28 +11,13 @@ Channels-last memory halves the time of a step on CPU: 2.7 ms instead of 5.2 ms 
 from collections import OrderedDict
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
+from manyhands._internal.channels_last import ChannelsLast
 from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
 from manyhands.tasks.models.architectures.input_shape import check_sample_shape
-
-
-class ChannelsLast(nn.Module):
-    """Changes the memory layout of images so that the channel is innermost.
-
-    With one channel both layouts have the same bytes, and torch then takes the strides to mean channels-first. Setting
-    the strides explicitly costs nothing, and puts all later layers on the channels-last path, whatever the layout of
-    the weights.
-    """
-
-    def forward(self, images: Tensor) -> Tensor:
-        """Return ``(n, channels, height, width)`` with unchanged shape and values."""
-        n, channels, height, width = images.shape
-        if channels == 1:
-            return images.reshape(n, height, width, 1).permute(0, 3, 1, 2)
-        return images.contiguous(memory_format=torch.channels_last)
 
 
 def cnn(
