@@ -4,8 +4,7 @@
     conv 5×5, 16 → 32, pad 2 · ReLU · max-pool 2  12,832               (n, 32, 7, 7)
     linear 1568 → 10                              15,690               (n, 10)
 
-Channels-last memory halves the time of a step on CPU: 2.7 ms instead of 5.2 ms for 25 images (1 thread, AVX-512, torch
-2.13; medians of 40, forward and backward). Results differ only by the order of summation.
+Channels-last memory shortens a step on the CPU. Results differ only by the order of summation.
 """
 
 from collections import OrderedDict

@@ -20,11 +20,11 @@ from manyhands.engine.tape.lower.rules.patches import get_strides
 
 #: The share of windows whose gradient passes a ReLU. It depends on the data, and no choice may.
 RELU_DENSITY = 0.6
-#: Cycles for a vector of one term, for a term itself, and for listing eight gradients; fitted on Zen 3.
+#: Estimated cycles for a vector of one term, for a term itself, and for listing eight gradients.
 VECTOR_CYCLES, TERM_CYCLES, LIST_CYCLES = 0.7, 2.0, 16.0
 #: An image and the filters have to fit the L2 cache together.
 MAX_FLOATS = 2**16
-#: With more input channels, Winograd's forward pass is faster.
+#: The forward kernel is for first layers, whose few channels leave Winograd's algorithm little to save.
 MAX_FIRST_CHANNELS = 4
 _NO_SCHEDULE = ConvSchedule(ConvBlocking(PixelBox(1, 1, 1), 0), 0, False, 1, 1)
 
