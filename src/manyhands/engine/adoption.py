@@ -171,11 +171,10 @@ class Adopter:
 
     def _is_passing_wrapper(self, module: nn.Module) -> bool:
         """Return whether a module only wraps known ones, as many of its class have. A solver makes one in each step."""
-        children = own_children(module).values()
-        if own_parameters(module) or not all(id(child) in self._releases for child in children):
+        if own_parameters(module) or any(map(own_parameters, self._list_new_parts(module))):
             return False
         count = self._wrappers[type(module)] = self._wrappers.get(type(module), 0) + 1
-        return count > MAX_WRAPPERS
+        return count > MAX_WRAPPERS or self.follower.bypass.is_active
 
     # -- optimizers ------------------------------------------------------------------------------------------------
 

@@ -92,6 +92,39 @@ def test_a_long_step_of_small_calls_is_soon_left_with_nothing_in_its_calls():
     assert costliest.place == f"{__file__}:{Recurrence.forward.__code__.co_firstlineno + 2}"
 
 
+def test_a_step_that_indexes_by_what_it_reads_is_neither_recorded_nor_logged_to_its_end(monkeypatch):
+    torch.manual_seed(0)
+    model, lengths, count_log = nn.Linear(4, 5), [], policy.RecordingPolicy.count_log
+
+    def note_log(self, start, transcript, **options):
+        lengths.append(len(transcript.calls))
+        count_log(self, start, transcript, **options)
+
+    def take_step():
+        sum(row[row.argmax().item()] for row in model(torch.randn(100, 4))).backward()
+
+    monkeypatch.setattr(policy.RecordingPolicy, "count_log", note_log)
+    with mh.accelerate() as acceleration:
+        assert list_bypassed(acceleration, take_step, 12).count(False) <= 8
+    assert acceleration.report().programs == 0
+    assert 0 < max(lengths) < 50
+    assert "positions that it has read" in acceleration.report().reasons[0].reason
+
+
+def test_a_solver_that_wraps_its_model_anew_in_each_step_is_left_for_most_steps():
+    cell = nn.Linear(4, 4)
+
+    def take_step():
+        model, y, t = nn.Sequential(nn.Sequential(cell)), torch.ones(2, 4), torch.zeros(())
+        while t < 1:
+            y = model(y).tanh()
+            t = t + 0.01 + y.detach().abs().mean() / 1000
+        y.sum().backward()
+
+    with mh.accelerate() as acceleration:
+        assert list_bypassed(acceleration, take_step, 100)[50:].count(False) <= 10
+
+
 def test_a_cell_that_the_loop_calls_itself_is_left_too(monkeypatch):
     monkeypatch.setattr(bypass, "MAX_LOSING_STEPS", 4)
     cell = nn.Linear(4, 4).double()

@@ -35,7 +35,7 @@ from manyhands.engine.tape.follow.free_calls import FreeCalls
 from manyhands.engine.tape.follow.step import FollowedStep, Scope
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.policy.backoff import RARE
-from manyhands.engine.tape.policy.decisions import BUDGET_SHARE, TOO_DIVIDED, StepStartRecord
+from manyhands.engine.tape.policy.decisions import BUDGET_SHARE, TOO_COSTLY, TOO_DIVIDED, StepStartRecord
 from manyhands.engine.tape.policy.ledger import RECORDING
 from manyhands.engine.tape.policy.look_times import LookTimes
 from manyhands.engine.tape.policy.store import ProgramStore
@@ -44,6 +44,9 @@ from manyhands.engine.tape.policy.store import ProgramStore
 MAX_LOSS_S, MIN_LOSING_ROUNDS = 0.05, 4
 #: It also ends after this many losing steps in a row, since nothing counts the patched calls in them.
 MAX_LOSING_STEPS = 64
+#: A step is idle if nothing in it could gain, and the policy has backed off from it. It counts as this many losing
+#: steps, and the patches are taken to add this share to its time.
+IDLE_STEP_WEIGHT, IDLE_STEP_SHARE = 16, 0.05
 #: A bypass lasts until the budget's share of its time has paid for the look. The time of calls that were never logged
 #: is unknown, so it ends after this many times the rounds since the last gain, or `MAX_FIRST_BYPASS` if that is more.
 MAX_BYPASS_FACTOR, MAX_FIRST_BYPASS = 8, 256
@@ -71,6 +74,7 @@ class _Round:
     saved_s: float = 0.0
     #: Whether it is a hit of calls that wait for their program.
     is_waiting: bool = False
+    is_idle: bool = False
 
 
 @dataclass
@@ -107,6 +111,8 @@ class Bypass:
 
     def __init__(self, store: ProgramStore) -> None:
         self.is_active = False
+        #: Whether it has begun between the forward and the backward pass of a step that was counted there.
+        self.is_pass_counted = False
         #: None for as long as each round gains.
         self.look: _Look | None = None
         #: The calls that wrappers have seen since the last judgment, and the last one outside any step.
@@ -202,6 +208,8 @@ class Bypass:
             look.work_s += max(counted_s, first.cost.eager_s if first else 0.0)
             if first is not None:
                 look.starts[id(first)] = weakref.ref(first)
+                own.is_idle = step.has_idle_wrappers and (first.skips > 0 or step.reason == TOO_COSTLY)
+                own.cost_s += own.is_idle * IDLE_STEP_SHARE * first.cost.eager_s
 
     def judge(self, reason: Reason | None, cause: Reason | None, *, is_step: bool, calls: int = 1) -> bool:
         """End a round; return whether a bypass should `begin`. If torch has computed any of it, reports count it under
@@ -241,7 +249,7 @@ class Bypass:
             look.losing_streak *= not is_step
             return False
         self._losing_steps += is_step
-        look.losing_streak += is_step
+        look.losing_streak += is_step * (IDLE_STEP_WEIGHT if own.is_idle else 1)
         look.losing_rounds += 1
         has_lost = look.loss_s > MAX_LOSS_S and look.losing_rounds >= MIN_LOSING_ROUNDS
         if not has_lost and look.losing_streak < MAX_LOSING_STEPS:
@@ -341,6 +349,9 @@ class Bypass:
         """Note a backward pass during the bypass, or an update without one; return whether it is of its thread."""
         if self._thread_id != threading.get_ident():
             return False
+        if self.is_pass_counted:
+            self.is_pass_counted = False
+            return True
         self._store.statistics.torch_steps[self._reason] += 1
         self._store.early.steps += 1
         self._count_step()
@@ -360,6 +371,7 @@ class Bypass:
         if not self.is_active:
             return
         self.count_calls()
+        self.is_pass_counted = False
         self._unpatch()
         self._unpatch = weakref.finalize(self, wrappers.install_frequent().close)
         while self._restore:

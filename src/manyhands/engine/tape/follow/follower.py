@@ -337,7 +337,9 @@ class Follower:
     def settle_if_abandoned(self) -> None:
         """End a step that was left to torch, so that the next call of the model begins another."""
         if (step := self.step) is not None and step.reason:
+            was_active = self.bypass.is_active
             self.settle()
+            self.bypass.is_pass_counted = self.bypass.is_active and not was_active
 
     def _end_step(self, step: FollowedStep, reason: Reason = RAISED_ERROR) -> None:
         """End a step. Torch computes a region that is still open, for ``reason``."""

@@ -45,7 +45,7 @@ from manyhands.engine.tape.ir.switches import read_autocast
 from manyhands.engine.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engine.tape.match.subclasses import CastResults
 from manyhands.engine.tape.match.tape import Tape
-from manyhands.engine.tape.match.thresholds import THRESHOLD_LOOP
+from manyhands.engine.tape.match.thresholds import STEERED
 from manyhands.engine.tape.policy.backoff import TOO_SMALL
 from manyhands.engine.tape.policy.decisions import TOO_DIVIDED, StepStartRecord
 from manyhands.engine.tape.policy.store import ProgramStore
@@ -392,7 +392,7 @@ class FollowedStep(interception.StepMode):
             calls = log.transcript.calls
             self.torch_calls += len(calls)
             if not calls or calls[-1].effect is not CallEffect.ENDS:
-                self.store.decisions.count_log(start, log.transcript, is_typical=reason == THRESHOLD_LOOP)
+                self.store.decisions.count_log(start, log.transcript, is_typical=reason in STEERED)
         if replay is not None:
             replay.discard_run()
             if replay.flaw:

@@ -267,6 +267,7 @@ class CallLog(EagerDispatchMode):
             result = result if replace is None else replace(result)
             if type(result) in (bool, float) and replace is None:  # a repeated call comes from no place of the script
                 self._attempt(self._thresholds.note_read, call, result)
+            self._attempt(self._thresholds.note_call, func, args, result)
             self._attempt(self._end_call, call, [*args, *kwargs.values()], result)
             return result
         finally:

@@ -6,6 +6,9 @@ been told. No program may answer such a loop.
 
 A comparison in Python, after ``item()``, cannot be seen. So a loop also counts if it reads a running number: one that
 each round computes from the last round's and from something new. There may be one such number for each sample.
+
+It also finds a step that keeps reading positions, such as those of maxima, and indexing by them. A program could answer
+that, but each other position would need another program.
 """
 
 import sys
@@ -19,9 +22,15 @@ from manyhands._internal.call_stack import FRAMEWORKS, get_owner, iter_frames
 from manyhands.engine.tape.defer.bounds import UnfollowableStep
 from manyhands.engine.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
 from manyhands.engine.tape.ir.deferrable import get_name
-from manyhands.engine.tape.ir.reasons import Reason
+from manyhands.engine.tape.ir.instructions import flatten
+from manyhands.engine.tape.ir.reasons import Cause, Reason
 
 THRESHOLD_LOOP = Reason("a loop may run until a computed number passes a threshold")
+READ_POSITIONS = Reason("the step indexes by many positions that it has read into Python", Cause.VARYING_CALLS)
+#: A log ends at this many such indexings, if their positions differ.
+MAX_READ_POSITIONS = 8
+#: Such a step stays one, and the start of its log is typical of the rest.
+STEERED = THRESHOLD_LOOP, READ_POSITIONS
 _ORDERS = frozenset({"lt", "le", "gt", "ge"})
 
 
@@ -42,6 +51,17 @@ class ThresholdWatch:
         self._lineages: dict[int, _Lineage] = {}  # by slot
         #: The last answer and its position, by the place that has asked and what it has asked about.
         self._answers: dict[Hashable, tuple[float, int]] = {}
+        #: The integer that the last call has read, and those by which the next call has indexed.
+        self._integer: int | None = None
+        self._positions: list[int] = []
+
+    def note_call(self, func: Any, args: Sequence[Any], result: Any) -> None:
+        """Raise `UnfollowableStep` if the step keeps indexing by what it has just read."""
+        integer, self._integer = self._integer, result if func is Tensor.item and type(result) is int else None
+        if integer is not None and func is Tensor.__getitem__:
+            self._positions += [integer] * any(type(x) is int and x == integer for x in flatten(args[1]))
+            if len(self._positions) >= MAX_READ_POSITIONS and len(set(self._positions)) > 1:
+                raise UnfollowableStep(READ_POSITIONS)
 
     def note_result(self, call: TranscriptCall, result: Tensor, operators: Iterable[Any]) -> None:
         """Take a call that has returned one tensor."""

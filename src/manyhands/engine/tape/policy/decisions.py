@@ -25,7 +25,7 @@ from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S, StepCost
 from manyhands.engine.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 from manyhands.engine.tape.match.symbols import Variation
-from manyhands.engine.tape.match.thresholds import THRESHOLD_LOOP
+from manyhands.engine.tape.match.thresholds import STEERED
 from manyhands.engine.tape.policy.backoff import MAX_FAILURES, MAX_SKIPPED_STEPS, RARE, TOO_SMALL, Backoff
 from manyhands.engine.tape.policy.ledger import ReplayStatistics
 from manyhands.engine.tape.policy.loops import ParameterCall, choose_rounds, count_rounds, find_loop
@@ -254,7 +254,7 @@ class RecordingPolicy:
         if reason == RARE and len(start.size_misses) > 1 and not (waste or start.skips):
             return  # a rare size costs only its first call
         may_back_off = start.skips or start.replays or (start.hits > MAX_HITS_WITHOUT_BACKOFF and reason != RARE)
-        if reason == THRESHOLD_LOOP and not start.replays:  # a solver stays one, and its logs are long
+        if reason in STEERED and not start.replays:
             start.fail(reason, MAX_FAILURES + 1)
         elif reason is not None and may_back_off:
             of_waiting = max(min(waste, 1) * self._policy.adapts, MIN_WAITING_WEIGHT)
