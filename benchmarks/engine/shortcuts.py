@@ -27,6 +27,7 @@ _MARK = "measured: "
 #: The program of each shortcut.
 CASES = {
     "compiler_import": "small perceptron",
+    "huge_pages": "large results, not recorded",
     "shared_gradients": "perceptron, two ranks of DDP",
     "updates": FAMILIES["ppo"].title,
     "python_updates": "wide perceptron, Adamax",

@@ -129,6 +129,11 @@ def train_unrecorded():
     return make_step(model, compute_loss)
 
 
+def train_in_float64():
+    model, x = make_mlp(16, 64, 64, 4).double(), torch.randn(2**17, 16, dtype=torch.float64)
+    return make_step(model, lambda: model(x).square().mean())
+
+
 def train_graph(nodes=2708):
     words, labels = (torch.rand(nodes, 1433) < 0.013).float(), torch.randint(7, (nodes,))
     entries = torch.randint(nodes, (2, 5 * nodes)), torch.full((5 * nodes,), 0.2)
@@ -326,6 +331,7 @@ PROGRAMS = {
     "loader of images": train_on_images,
     "policy that acts": act,
     "convolutions, not recorded": train_unrecorded,
+    "large results, not recorded": train_in_float64,
     "graph convolution": train_graph,
     "spiking network": lambda: classify(Spiking(), 64, 784),
     "radial basis features": lambda: classify(Splines(), 64, 784),

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manyhands.launch.script.record import StartRecord, read_field
+from manyhands.launch.script.record import StartRecord, format_pages, read_field
 
 ROLE = """
 import contextlib
@@ -36,6 +36,24 @@ def run_enclosed(folder, text, *words, role="role:attach"):
     command = [sys.executable, "-u", *(words or ["train.py"])]
     done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=60)
     return done.returncode, " ".join(done.stdout.split())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="glibc's tunables")
+@pytest.mark.parametrize(
+    ("users", "expected"),
+    [
+        ({}, "True None"),
+        ({"MANYHANDS_DISABLE": "huge_pages"}, "False None"),
+        ({"MALLOC_ARENA_MAX": "2"}, "False None"),
+        ({"GLIBC_TUNABLES": "glibc.malloc.top_pad=1"}, "False glibc.malloc.top_pad=1"),
+    ],
+)
+def test_only_glibc_sees_the_request_for_huge_pages_and_a_users_settings_stay(users, expected):
+    text = "import os; print(b'hugetlb' in open('/proc/self/environ', 'rb').read(), os.getenv('GLIBC_TUNABLES'))"
+    with patch.dict(os.environ, users):
+        variables = StartRecord(pages=format_pages()).export(os.environ)
+    output = subprocess.check_output([sys.executable, "-c", text], env=variables, text=True, timeout=60)
+    assert output.strip() == expected
 
 
 @given(st.text("%;=3B25 \n"))

@@ -16,6 +16,7 @@ VARIABLE = "MANYHANDS_DISABLE"
 SHORTCUTS = (
     # Patches
     "compiler_import",
+    "huge_pages",
     "shared_gradients",
     "updates",
     "python_updates",

@@ -16,7 +16,7 @@ from manyhands._internal.files import check_regular
 from manyhands._internal.host import placement, process_control, system
 from manyhands._internal.own_files import check_replaceable
 from manyhands.errors import BadInput
-from manyhands.launch.script.record import StartRecord, format_cpus
+from manyhands.launch.script.record import StartRecord, format_cpus, format_pages
 
 #: A word of Python's command line: switches, then perhaps an option that takes a value, and that value.
 _PYTHON_OPTIONS = re.compile(r"-(?=\w)([^cmWX]*)([cmWX]?)(.*)", re.DOTALL)
@@ -119,7 +119,8 @@ def create_report_file(path: Path, command: Sequence[str]) -> Path:
 
 def launch(command: Sequence[str], *, is_module: bool, is_quiet: bool, report: Path | None) -> int:
     """Replace this process by Python with an accelerated script. On Windows, wait for it and return its exit status."""
-    record = dataclasses.replace(make_record(), prints="never" if is_quiet else "always", report=str(report or ""))
+    prints = "never" if is_quiet else "always"
+    record = dataclasses.replace(make_record(), prints=prints, report=str(report or ""), pages=format_pages())
     words = [sys.executable, *list_python_words(command, is_module=is_module)]
     return process_control.replace_process(words, record.export(os.environ))
 

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from manyhands._internal.host import placement
-from manyhands.launch.script.hook.variables import read_record, write_record
+from manyhands._internal.shortcuts import is_enabled
+from manyhands.launch.script.hook.variables import TUNABLES_VARIABLE, read_record, write_record
 
 #: The variables of Python that commands set for their scripts.
 _OWN_VARIABLES = "PYTHONHASHSEED", "PYTHONUNBUFFERED"
@@ -29,6 +30,8 @@ class StartRecord:
     settings: str = ""
     #: The folders that follow the script's own in ``sys.path``.
     path: str = ""
+    #: Whether glibc asks for huge pages. It reads that from a variable, before any of Python runs.
+    pages: str = ""
 
     # Children inherit these.
     #: Where they publish their reports. They run on the engine as long as it exists.
@@ -57,6 +60,8 @@ class StartRecord:
         variables = {**base, "PYTHONPATH": os.pathsep.join(filter(None, (hook, base.get("PYTHONPATH"))))}
         if self.threads:
             _set_thread_variables(variables, self.threads)
+        if self.pages:
+            variables[TUNABLES_VARIABLE] = "glibc.malloc.hugetlb=1"
         write_record(vars(self) | {"workspace": self.workspace or read_field("workspace")}, variables)
         return variables
 
@@ -96,6 +101,12 @@ def read_torchrun_settings() -> dict[str, Any]:
 def format_cpus() -> str:
     """Return this command's CPUs, for `StartRecord.cpus`."""
     return ",".join(map(str, sorted(placement.read_allowed_cpus())))
+
+
+def format_pages() -> str:
+    """Return `StartRecord.pages`. Torch maps each large result anew, and pays for a fault on each of its pages."""
+    is_users = any(name.startswith(("MALLOC_", TUNABLES_VARIABLE)) for name in os.environ)
+    return "huge" * (sys.platform == "linux" and not is_users and is_enabled("huge_pages"))
 
 
 def format_path() -> str:

@@ -9,7 +9,7 @@ import sys
 from .imports import ImportWatcher, StandardLibrary, TorchImport, call_by_name
 from .report import ProcessReport
 from .role import ScriptRole
-from .variables import read_record, write_record
+from .variables import TUNABLES_VARIABLE, read_record, write_record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 #: As in `manyhands._internal.cuda_requests`.
 _CUDA_VARIABLE, _CUDA_TRANSLATOR = "MANYHANDS_CUDA_AS_CPU", "manyhands.scripts.cuda_as_cpu.translations:translate_cuda"
 _CUDA_LIBRARIES = "accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "safetensors", "transformers"
-_OWN_FIELDS = "prints", "report", "role", "settings", "path"
+_OWN_FIELDS = "prints", "report", "role", "settings", "path", "pages"
 
 
 class ScriptProcess:
@@ -27,6 +27,8 @@ class ScriptProcess:
     def __init__(self) -> None:
         self._record = record = read_record()
         write_record({name: text for name, text in record.items() if name not in _OWN_FIELDS}, os.environ)
+        if "pages" in record:
+            os.environ.pop(TUNABLES_VARIABLE, None)
         self._folders = list(filter(None, record.get("path", "").split(os.pathsep)))
         self.library = StandardLibrary()
         self.report = ProcessReport(record, self.library)

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 RECORD_VARIABLE = "MANYHANDS_START"
 #: The field ``folder`` has a variable of its own, which a user may remove to keep a child plain.
 FOLDER_VARIABLE = "MANYHANDS_ACCELERATE_FOLDER"
+TUNABLES_VARIABLE = "GLIBC_TUNABLES"
 
 
 def read_record() -> dict[str, str]:

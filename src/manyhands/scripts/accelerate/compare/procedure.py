@@ -7,7 +7,7 @@ from typing import Any
 
 from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.launch.script.record import StartRecord, format_cpus
+from manyhands.launch.script.record import StartRecord, format_cpus, format_pages
 from manyhands.scripts.accelerate.compare.observer import RunMode
 from manyhands.scripts.accelerate.compare.verdict import AccelerationVerdict, ObservedRun, judge_runs
 from manyhands.scripts.dry_run.job import DryRunJob
@@ -86,7 +86,8 @@ class _WholeRun(ScriptDryRun):
             on_report(rank, report)
 
         settings = json.dumps({"output": str(self.folder / "output-0")})
-        record = StartRecord(role=f"{__package__}.start:prepare", settings=settings, cpus=format_cpus())
+        pages = format_pages() * job.is_accelerated
+        record = StartRecord(role=f"{__package__}.start:prepare", settings=settings, cpus=format_cpus(), pages=pages)
         try:
             with open_script_group(self.make_start(job, record), "single", 1, threads=0, timeout_s=deadline_s) as group:
                 group.run_script(job.function, *job.arguments, report=receive, deadline_s=deadline_s)
