@@ -40,8 +40,8 @@ _PLAIN_SETTINGS = {_M_MMAP_THRESHOLD: 32 * 2**20, _M_MMAP_MAX: 2**16, _M_TRIM_TH
 _lasting = dict(_PLAIN_SETTINGS)
 _temporary: dict[object, _Settings] = {}
 
-#: The bytes between two checks of `HeapWatch`, and its margin, which also has room for an operator's scratch memory.
-WATCH_INTERVAL_B, WATCH_MARGIN_B = 32 * 2**20, 128 * 2**20
+#: The bytes between two checks of `HeapWatch`.
+WATCH_INTERVAL_B = 32 * 2**20
 
 _PROC_SELF = Path("/proc/self")
 
@@ -147,14 +147,15 @@ class HeapWatch:
     """
 
     def __init__(self) -> None:
-        self._unseen_B = 0
+        self._unseen_B = self._peak_B = 0
 
     def note(self, size_B: int) -> None:
-        """Count an allocation. Trim the heap only near the peak, since the pages have to be faulted in again."""
+        """Count an allocation. Trim only beyond the earlier peak, since the pages have to be faulted in again."""
         self._unseen_B += size_B
         if self._unseen_B >= WATCH_INTERVAL_B:
             self._unseen_B = 0
-            if get_resident_B() + WATCH_MARGIN_B > get_peak_B():
+            self._peak_B = self._peak_B or get_peak_B()
+            if get_resident_B() > self._peak_B + WATCH_INTERVAL_B:
                 trim_heap()
 
 

@@ -40,6 +40,8 @@ RULES = {
     for func in table
 }
 
+#: A check of a convolution takes this many images, or one for each thread.
+MIN_CHECKED_IMAGES = 2
 #: Whether an algorithm has agreed with torch, by function, algorithm, gradient mode and the shape of a weight.
 _verdicts: dict[Hashable, bool] = {}
 
@@ -60,7 +62,7 @@ def choose(
             shapes = [x.shape for x in list_tensors((*args[1:], *kwargs.values())) if x.dim() > 1]
             key = func, call.algorithm, torch.is_grad_enabled(), *shapes[-1:]
             if key not in _verdicts:
-                _verdicts[key] = _matches_torch(func, rule, args, kwargs)
+                _verdicts[key] = _matches_torch(func, rule, _shorten(call, rule, args, kwargs), kwargs)
                 if not _verdicts[key]:
                     message = "engine=native: torch computes %s, since the results of %s differ"
                     log.warning(message, get_function_name(func), call.algorithm)
@@ -80,6 +82,14 @@ def _apply(rule: CallRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Na
         return None
     tensors = list_tensors((*args, *kwargs.values()))
     return None if any(is_distrusted(x) or is_deferred_tensor(x) for x in tensors) else call
+
+
+def _shorten(call: NativeCall, rule: CallRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Sequence[Any]:
+    """Return the arguments of a convolution for its first images, if those take the same algorithm."""
+    if rule is not operators.RULES[torch.conv2d] or not args or args[0].dim() != 4:
+        return args
+    fewer = args[0][: max(torch.get_num_threads(), MIN_CHECKED_IMAGES)], *args[1:]
+    return fewer if (other := rule(*fewer, **kwargs)) is not None and other.algorithm == call.algorithm else args
 
 
 def _matches_torch(func: Any, rule: CallRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
