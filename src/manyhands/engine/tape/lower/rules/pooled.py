@@ -13,7 +13,7 @@ from manyhands.engine.operators.convolution import scheduling
 from manyhands.engine.operators.convolution.native import ConvBlocking, ConvSchedule, encode_plan, get_panel_width
 from manyhands.engine.operators.convolution.problem import ConvAxis, ConvPass, ConvProblem, PixelBox, ceil_div
 from manyhands.engine.tape.ir.instructions import Kernel, UnsupportedOperator, View
-from manyhands.engine.tape.ir.sizes import get_hint, is_symbolic
+from manyhands.engine.tape.ir.sizes import is_symbolic
 from manyhands.engine.tape.lower.builder import Builder, require, require_float32
 from manyhands.engine.tape.lower.rules import pooling
 from manyhands.engine.tape.lower.rules.patches import get_strides
@@ -80,7 +80,9 @@ def _lower_max_pool(builder: Builder, results: Sequence[View], y: View, *options
     require(not is_transposed and groups == 1 and {*dilation} == {1} and flow.are_unchanged(call.args[:3], after=call))
     require_float32(x, weight, bias)
     require(not is_symbolic(*x.shape[1:], *weight.shape) and weight.shape[1] <= MAX_FIRST_CHANNELS)
-    require(math.prod(x.shape[1:]) + weight.size <= MAX_FLOATS and get_hint(x.shape[0]) >= builder.threads)
+    require(math.prod(x.shape[1:]) + weight.size <= MAX_FLOATS)
+    # The batch size with which a program was recorded must not decide how it rounds.
+    require(is_symbolic(x.shape[0]) or x.shape[0] >= builder.threads)
     require(relu is None or flow.are_unchanged(relu.args[:1], after=relu))
     axes = pooling.describe_max_pool(y, results[0], options)
     require(all(a.kernel == 2 and _is_plain(a) and (a.size - 1) * a.stride + 2 <= a.source for a in axes))
