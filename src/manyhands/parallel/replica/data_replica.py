@@ -240,7 +240,7 @@ class DataReplica(FlatModel):
         # A recorded step hands its gradients over early, and a `WholeStep` does not.
         engine = self._engine if batch.count and (ready is None or self._follower is None) else None
         result = None if engine is None else self._compute_with_engine(engine, batch)
-        stock = self._stock_steps if ready is None and self._may_repeat(batch) else None
+        stock = self._stock_steps if self._stock_steps and ready is None and self._may_repeat(batch) else None
         if stock is not None:
             result = self._repeat_step(stock, batch)
         is_overlapped = result is None and not self._whole_batch.is_used
