@@ -26,7 +26,7 @@ HELD_GROUPS = ("fine-tunings", "avx2"), ("unpadded", "avx2"), ("image-models", "
 #: Each stored result, and its module below `benchmarks` with its options.
 COMMANDS = {
     "trainings": "engine.trainings --candidates plain,tuned,ours",
-    "applications": "engine.applications",
+    "applications": "engine.applications --estimate 1.2",
     "half_precision": "engine.half_precision",
     **{
         f"{group.replace('-', '_')}_{name}": f"engine.trainings --{group} --held-to {name} --candidates plain,ours"

@@ -8,18 +8,14 @@ step. Five applications are held out from tuning, and also have a mean of their 
 They need an environment of their own, download 530 MB of models once, and take 45 to 90 minutes on two cores:
 
     pip install . -r benchmarks/scripts/applications/requirements.txt
-    python -m benchmarks.engine.applications [--only NAMES] [--length 0.2] [--record-modes] [--estimate] [--json FILE]
+    python -m benchmarks.engine.applications [--only NAMES] [--length 0.2] [--record-modes] [--estimate 1.2]
 """
 
 from __future__ import annotations
 
-import json
-import os
 import re
 import shlex
-import subprocess
 import sys
-import tempfile
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -28,14 +24,13 @@ from typing import Any
 from benchmarks.engine import programs
 from benchmarks.harness.reporting import ROOT, Report, describe_machine, parse_names
 from benchmarks.scripts.applications import APPLICATIONS, HELD_OUT
-from manyhands.engine.acceleration_report import MAX_WATCHED_SHARE
 
 FOLDER = ROOT / "benchmarks" / "scripts" / "applications"
 REQUIREMENTS = FOLDER / "requirements.txt"
 
 
 def time_application(
-    script: str, length: float, modes: Sequence[str], *, estimates: bool = False, **keys: Any
+    script: str, length: float, modes: Sequence[str], *, estimates_below: float = 0.0, **keys: Any
 ) -> dict[str, float]:
     """Return an application's figures; raise `RuntimeError` with its output if it fails. ``keys`` are a program's."""
     command = shlex.join([str(FOLDER / f"{script}.py"), "--length", str(length)])
@@ -49,23 +44,9 @@ def time_application(
         if found := re.search(r"(\d+)% were native kernels, \d+% overhead, (\d+)% in torch", timing.output):
             native, in_torch = map(int, found.groups())
             figures[programs.name_figure("in programs", name)] = native / max(native + in_torch, 1)
-    if estimates:
-        figures["estimated / measured"] = estimate_speedup(script, length) / figures["plain / ours"]
+    if figures["plain / ours"] < estimates_below:
+        figures |= programs.judge_estimate(program | keys, Path.cwd(), figures["plain / ours"])
     return figures
-
-
-def estimate_speedup(script: str, length: float) -> float:
-    """Return the speed-up that the report estimates, in a run of its own: its clocks would count a rival's slices."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "report.json")
-        words = ["-m", "manyhands", "accelerate", "--report", path, FOLDER / f"{script}.py", "--length", str(length)]
-        variables = os.environ | {"MANYHANDS_MATRIX_UNIT": "0", "PYTHONHASHSEED": "0"}
-        done = subprocess.run([sys.executable, *words], env=variables, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise RuntimeError(f"ours alone, with exit code {done.returncode}:\n{done.stderr[-3000:]}")
-        report = json.loads(path.read_text(encoding="utf-8"))
-    unknown_s = report["watched_s"] * (report["watched_s"] > MAX_WATCHED_SHARE * report["plain_s"])
-    return float((report["plain_s"] - unknown_s) / report["training_s"])
 
 
 def describe_environment() -> dict[str, Any] | None:
@@ -82,7 +63,6 @@ def main() -> int:
     parser = programs.create_parser(__doc__)
     parser.add_argument("--only", type=partial(parse_names, APPLICATIONS), help=", ".join(APPLICATIONS))
     parser.add_argument("--length", type=float, default=1.0, help="multiply the length of each training by this")
-    parser.add_argument("--estimate", action="store_true", help="compare the report's speed-up with the measured one")
     parser.add_argument("--quick", dest="length", action="store_const", const=0.02, help="--length 0.02, a smoke test")
     options = parser.parse_args()
     if not options.length > 0:
@@ -91,7 +71,7 @@ def main() -> int:
         return 0
     jobs = {
         APPLICATIONS[script]: partial(
-            time_application, script, options.length, options.record_modes, estimates=options.estimate
+            time_application, script, options.length, options.record_modes, estimates_below=options.estimate
         )
         for script in options.only or APPLICATIONS
     }

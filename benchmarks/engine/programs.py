@@ -15,7 +15,7 @@ A TOML file has a table for each program, whose name is its title:
 The commands run in alternating slices (see `harness.stopwatch`) and in the same folder, so they must not need each
 other's files to stay. Memory is the peak resident set of the largest process.
 
-    python -m benchmarks.engine.programs FILE [--only TEXT] [--record-modes] [--json FILE]
+    python -m benchmarks.engine.programs FILE [--only TEXT] [--record-modes] [--estimate 1.2] [--json FILE]
 """
 
 from __future__ import annotations
@@ -44,6 +44,10 @@ sys.exit(os.waitstatus_to_exitcode(status))"""
 RECORD_MODES = ("always", "never")
 
 
+def _list_variables(program: Mapping[str, Any]) -> dict[str, str]:
+    return {"PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": "", **program.get("variables", {})}
+
+
 def run_program(
     program: Mapping[str, Any], root: Path, modes: Sequence[str], *, waits: bool = False
 ) -> dict[str, Timing]:
@@ -54,11 +58,10 @@ def run_program(
     ours += ["run", "--workers", workers] if workers else ["accelerate"]
     folders = {"plain": program["port"]} if "port" in program else {}
     plain, ours = ours if folders else plain, [*ours, *shlex.split(program.get("options", ""))]
-    variables = {"PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": "", **program.get("variables", {})}
     commands = {
         name: Command(
             [sys.executable, "-S", "-c", PARENT, *start, *shlex.split(program["command"])],
-            variables | ({"MANYHANDS_RECORD": name} if name in modes else {}),
+            _list_variables(program) | ({"MANYHANDS_RECORD": name} if name in modes else {}),
             expected_s=program.get("expected_speedup", 1.0) if name == "plain" else 1.0,
             folder=root / folders.get(name, program.get("folder", ".")),
             rival="ours" if name in modes else None,
@@ -96,7 +99,21 @@ def compare(timings: Mapping[str, Timing], times_s: Mapping[str, float]) -> dict
     return figures
 
 
-def time_program(program: Mapping[str, Any], root: Path, modes: Sequence[str] = ()) -> dict[str, float]:
+def judge_estimate(program: Mapping[str, Any], root: Path, measured: float) -> dict[str, float]:
+    """Compare the speed-up that the report states, if any. It needs a run alone, or would count a rival's slices."""
+    words = [sys.executable, "-m", "manyhands", "accelerate", *shlex.split(program["command"])]
+    command = Command(words, _list_variables(program), folder=root / program.get("folder", "."))
+    timing = alternate({"ours": command}, slice_s=3600)["ours"]
+    if timing.status:
+        raise RuntimeError(f"ours alone, with exit code {timing.status}:\n{timing.output[-3000:]}")
+    found = re.search(r"took (\S+) s\D*PyTorch would have taken (?:about|at least) (\S+) s", timing.output)
+    ours_s, plain_s = (float(x.replace(",", "")) for x in found.groups()) if found else (0.0, 0.0)
+    return {"estimated / measured": plain_s / ours_s / measured} if found else {}
+
+
+def time_program(
+    program: Mapping[str, Any], root: Path, modes: Sequence[str] = (), estimates_below: float = 0.0
+) -> dict[str, float]:
     """Return a program's figures; raise `RuntimeError` with its output if it fails."""
     timings = run_program(program, root, modes)
     figures = compare(timings, {name: timing.command_s for name, timing in timings.items()})
@@ -106,6 +123,8 @@ def time_program(program: Mapping[str, Any], root: Path, modes: Sequence[str] = 
             raise RuntimeError(f"the losses cannot be compared: {plain} and {ours}")
         pairs = zip(plain, ours, strict=True)
         figures["loss difference"] = max(abs(x - y) / (max(abs(x), abs(y)) or 1) for x, y in pairs)
+    if figures["plain / ours"] < estimates_below:
+        figures |= judge_estimate(program, root, figures["plain / ours"])
     return figures
 
 
@@ -143,6 +162,9 @@ def create_parser(description: str) -> argparse.ArgumentParser:
         default=(),
         help="also run ours with MANYHANDS_RECORD=always and =never, until each has taken a tenth longer than ours",
     )
+    parser.add_argument(
+        "--estimate", type=float, default=0.0, metavar="GAIN", help="below this speed-up, also judge the report's"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     return parser
 
@@ -154,7 +176,7 @@ def main() -> int:
     parser.add_argument("--only", default="", help="programs whose title contains this")
     options = parser.parse_args()
     jobs = {
-        title: partial(time_program, program, options.file.parent, options.record_modes)
+        title: partial(time_program, program, options.file.parent, options.record_modes, options.estimate)
         for title, program in tomllib.loads(options.file.read_text(encoding="utf-8")).items()
         if options.only in title
     }

@@ -4,8 +4,12 @@ import math
 
 import _application as app
 import numpy as np
-from cebra import CEBRA
-from cebra.distributions.base import HasGenerator
+import torch
+
+vars(torch.jit).setdefault("script", lambda function: function)  # torch 2.16 has no TorchScript
+
+from cebra import CEBRA  # noqa: E402
+from cebra.distributions.base import HasGenerator  # noqa: E402
 
 
 def draw_spikes(bins: int, cells: int) -> np.ndarray:
