@@ -6,8 +6,12 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from torch.nn import functional as F
 
+from manyhands.engine.tape.backends import choose_backend
 from manyhands.engine.tape.ir.instructions import Kernel
+from manyhands.engine.tape.ir.sizes import SizeSpace
 from manyhands.engine.tape.lower.rules import convolution, pooled
+from manyhands.engine.tape.trace.symbolic import SymbolicRecorder
+from tests.engine.tape import other_sizes
 from tests.engine.tape.programs import Recorded, assert_lowered, differentiate, needs_library
 from tests.engine.tape.test_convolution import STRIDES, restride
 
@@ -99,6 +103,21 @@ def test_a_first_layer_never_writes_its_unpooled_result(order, inputs, outputs, 
 )
 def test_other_windows_and_large_filters_take_the_unpooled_gradient(weight_shape, options):
     assert "conv2d_pooled" not in list_kernels(*build_block((8, 16, 14, 14), weight_shape, **options))
+
+
+def test_a_program_for_any_batch_has_the_same_kernels_whichever_batch_was_recorded(monkeypatch):
+    def list_symbolic_kernels(batch):
+        function, (x, *parameters) = build_block((batch, 1, 12, 12), (16, 1, 3, 3))
+        recorder = SymbolicRecorder(SizeSpace())
+        x = recorder.wrap(x.detach(), (recorder.space.add_symbol(batch), *x.shape[1:]), x.stride())
+        with torch.no_grad(), recorder, other_sizes.Calls(recorder):
+            y = function(x, *parameters)
+        recorder.finish()
+        builder = choose_backend(()).lower(recorder.code, {recorder.view_of(y).buffer}, None)
+        return [each.name for each in builder.code if isinstance(each, Kernel)]
+
+    monkeypatch.setattr("manyhands.engine.tape.backends.native.count_threads", lambda: 4)
+    assert "conv2d_pooled" in list_symbolic_kernels(2) == list_symbolic_kernels(64)
 
 
 def test_a_result_with_a_second_reader_gets_both_gradients(monkeypatch):

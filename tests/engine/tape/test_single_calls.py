@@ -20,6 +20,24 @@ def compute_alone(*call):
     return (native := dispatch.choose(*call)) and native.run()
 
 
+@pytest.mark.parametrize("error", [0.0, 1.0])
+def test_a_convolution_is_checked_on_its_first_images(error, monkeypatch):
+    batches, compute, choose = [], F.conv2d, dispatch.operators.RULES[torch.conv2d]
+
+    def rule(x, weight):
+        def run():
+            batches.append(len(x))
+            return compute(x, weight) + error
+
+        return choose(x, weight)._replace(run=run)
+
+    monkeypatch.setattr(dispatch, "_verdicts", {})
+    monkeypatch.setitem(dispatch.operators.RULES, torch.conv2d, rule)
+    monkeypatch.setitem(dispatch.RULES, torch.conv2d, {"single_layers": rule})
+    call = dispatch.choose(torch.conv2d, (torch.randn(64, 64, 32, 32), torch.randn(64, 64, 3, 3)), {})
+    assert (call is None, batches) == (bool(error), [max(2, torch.get_num_threads())])
+
+
 def draw_sparse(*shape):
     """Draw small integers, whose sums are exact in any order."""
     generator = torch.Generator().manual_seed(0)
