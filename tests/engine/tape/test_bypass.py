@@ -92,18 +92,47 @@ def test_a_long_step_of_small_calls_is_soon_left_with_nothing_in_its_calls():
     assert costliest.place == f"{__file__}:{Recurrence.forward.__code__.co_firstlineno + 2}"
 
 
-def test_a_step_that_indexes_by_what_it_reads_is_neither_recorded_nor_logged_to_its_end(monkeypatch):
-    torch.manual_seed(0)
-    model, lengths, count_log = nn.Linear(4, 5), [], policy.RecordingPolicy.count_log
+@pytest.fixture
+def lengths(monkeypatch):
+    """The number of calls in each log."""
+    lengths, count_log = [], policy.RecordingPolicy.count_log
 
     def note_log(self, start, transcript, **options):
         lengths.append(len(transcript.calls))
         count_log(self, start, transcript, **options)
 
+    monkeypatch.setattr(policy.RecordingPolicy, "count_log", note_log)
+    return lengths
+
+
+def test_the_log_of_a_step_that_has_grown_ends_with_the_budget(lengths, monkeypatch):
+    monkeypatch.setattr(policy, "BUDGET_S", 0.1)
+    model, twin = nn.Linear(4, 4), nn.Linear(4, 4)
+    twin.load_state_dict(model.state_dict())
+
+    def train(model):
+        for rounds in 100, 3000:
+            y = model(torch.ones(2, 4))
+            for _ in range(rounds):
+                y = y.sin()
+            y.sum().backward()
+
+    with mh.accelerate(model) as acceleration:
+        train(model)
+    train(twin)
+    assert len(lengths) == 2
+    assert 200 <= lengths[1] < 1000
+    assert acceleration.report().torch_steps[str(policy.TOO_COSTLY)] == 1
+    assert torch.equal(model.weight.grad, twin.weight.grad)
+
+
+def test_a_step_that_indexes_by_what_it_reads_is_neither_recorded_nor_logged_to_its_end(lengths):
+    torch.manual_seed(0)
+    model = nn.Linear(4, 5)
+
     def take_step():
         sum(row[row.argmax().item()] for row in model(torch.randn(100, 4))).backward()
 
-    monkeypatch.setattr(policy.RecordingPolicy, "count_log", note_log)
     with mh.accelerate() as acceleration:
         assert list_bypassed(acceleration, take_step, 12).count(False) <= 8
     assert acceleration.report().programs == 0

@@ -10,6 +10,7 @@ from torch import Tensor
 from manyhands.engine.tape.ir.reasons import Cause, Reason, UnrecordableStep
 
 NO_BACKWARD_REASON = Reason("no backward pass follows the forward pass", Cause.NO_BACKWARD)
+TOO_COSTLY = Reason("recording its many calls would take too long for the training so far", Cause.TOO_SMALL)
 MAX_CALLS = 20_000
 #: A step may copy `FREE_INPUTS_B` of inputs, and `MAX_INPUT_RATIO` more for each byte of its parameters and results.
 FREE_INPUTS_B = 2**20
@@ -57,9 +58,11 @@ class StepBounds:
         self._live_nodes: set[weakref.ref[_Marker]] = set()
         self._input_sizes_B: dict[int, int] = {}
 
-    def add_call(self) -> None:
+    def add_call(self, affordable_calls: float) -> None:
         """Count a call."""
         self._calls += 1
+        if self._calls > affordable_calls:
+            raise UnfollowableStep(TOO_COSTLY)
         if self._calls > MAX_CALLS:
             raise UnfollowableStep(f"the step has more than {MAX_CALLS:,} calls")
         alive = len(self._live_nodes)

@@ -19,6 +19,7 @@ from torch import is_grad_enabled, nn
 
 from manyhands._internal.patching import can_skip_wrappers, skip_wrappers
 from manyhands.engine.tape.defer import cached_casts
+from manyhands.engine.tape.defer.bounds import TOO_COSTLY
 from manyhands.engine.tape.defer.costs import (
     ADOPTION_S,
     DECLINE_S,
@@ -35,7 +36,7 @@ from manyhands.engine.tape.follow.free_calls import FreeCalls
 from manyhands.engine.tape.follow.step import FollowedStep, Scope
 from manyhands.engine.tape.ir.reasons import Reason
 from manyhands.engine.tape.policy.backoff import RARE
-from manyhands.engine.tape.policy.decisions import BUDGET_SHARE, TOO_COSTLY, TOO_DIVIDED, StepStartRecord
+from manyhands.engine.tape.policy.decisions import BUDGET_SHARE, TOO_DIVIDED, StepStartRecord
 from manyhands.engine.tape.policy.ledger import RECORDING
 from manyhands.engine.tape.policy.look_times import LookTimes
 from manyhands.engine.tape.policy.store import ProgramStore

@@ -33,7 +33,7 @@ from manyhands.engine.kernels.bindings import kernels
 from manyhands.engine.tape.backends import choose_backend
 from manyhands.engine.tape.compile.program import ShapeDependsOnValues
 from manyhands.engine.tape.defer import cached_casts, surroundings
-from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON
+from manyhands.engine.tape.defer.bounds import NO_BACKWARD_REASON, TOO_COSTLY
 from manyhands.engine.tape.defer.costs import LOG_S
 from manyhands.engine.tape.defer.device_tensors import DeviceInputs
 from manyhands.engine.tape.defer.placeholders import Computation
@@ -344,7 +344,7 @@ class FollowedStep(interception.StepMode):
 
     def _open_log(self, start: StepStartRecord, context: surroundings.Surroundings) -> CallLog:
         log = CallLog(context, start.backend)
-        log.changing = start.changing
+        log.changing, log.affordable_calls = start.changing, self.store.decisions.count_affordable_calls(start)
         return log
 
     def begin_replay(self, start: StepStartRecord, replay: ProgramReplay) -> None:
@@ -392,7 +392,7 @@ class FollowedStep(interception.StepMode):
             calls = log.transcript.calls
             self.torch_calls += len(calls)
             if not calls or calls[-1].effect is not CallEffect.ENDS:
-                self.store.decisions.count_log(start, log.transcript, is_typical=reason in STEERED)
+                self.store.decisions.count_log(start, log.transcript, is_typical=reason in (*STEERED, TOO_COSTLY))
         if replay is not None:
             replay.discard_run()
             if replay.flaw:

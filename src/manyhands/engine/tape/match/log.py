@@ -164,6 +164,7 @@ class CallLog(EagerDispatchMode):
 
     #: The functions whose numbers have changed from step to step.
     changing: Container[Any] = ()
+    affordable_calls = float("inf")
 
     def __init__(self, context: surroundings.Surroundings, backend: Backend) -> None:
         super().__init__()
@@ -318,7 +319,7 @@ class CallLog(EagerDispatchMode):
     def _begin_call(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TranscriptCall:
         name, slots = get_function_name(func), self.transcript.slots
         self._func = func
-        self._bounds.add_call()
+        self._bounds.add_call(self.affordable_calls)
         context = self.context if isinstance(func, str) else self.context.admit_inference()
         if obstacle := surroundings.find_obstacle(context, own_modes=callable(func)):
             raise UnfollowableStep(obstacle)

@@ -20,8 +20,8 @@ from typing import Any
 from manyhands._internal.recording_mode import RecordingMode, read_recording_mode
 from manyhands.engine.tape.backends import choose_backend
 from manyhands.engine.tape.backends.backend import Backend
-from manyhands.engine.tape.defer.bounds import MAX_CALLS
-from manyhands.engine.tape.defer.costs import CALL_S, TRANSITION_S, StepCost
+from manyhands.engine.tape.defer.bounds import MAX_CALLS, TOO_COSTLY
+from manyhands.engine.tape.defer.costs import CALL_S, LOG_S, TRANSITION_S, StepCost
 from manyhands.engine.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engine.tape.ir.reasons import Cause, Reason
 from manyhands.engine.tape.match.symbols import Variation
@@ -80,7 +80,6 @@ USUAL_SIZE_SHARE = 1 / 2
 MAX_SEQUENCES = 4096
 VARYING_CALLS = Reason("the calls differ from step to step", Cause.VARYING_CALLS)
 TOO_DIVIDED = Reason("the native parts of the step are too small to gain", Cause.TOO_SMALL)
-TOO_COSTLY = Reason("recording its many calls would take too long for the training so far", Cause.TOO_SMALL)
 NEVER = Reason("MANYHANDS_RECORD is never")
 _RETRIES = frozenset(RETRY_FACTOR**power for power in range(1, 12))
 
@@ -131,6 +130,10 @@ class RecordingPolicy:
         is_frequent = start.hits - last <= MAX_MISS_INTERVAL and start.hits - before_last <= 2 * MAX_MISS_INTERVAL
         is_usual = start.is_training and (is_frequent or not start.replays)
         return (is_usual or start.cost.pays_within(start.misses)) and self.has_budget() and self._can_afford(start)
+
+    def count_affordable_calls(self, start: StepStartRecord) -> float:
+        """Return where the next log has to end. A step of small calls may have grown, as an agent's episodes do."""
+        return max(2 * start.cost.log_s, self._budget_s) / LOG_S if start.is_light and not self.takes_all else math.inf
 
     def explain_miss(self, start: StepStartRecord) -> Reason:
         """Return why calls that no program fits are not logged."""
