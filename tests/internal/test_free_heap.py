@@ -20,8 +20,8 @@ def test_the_threshold_only_grows(monkeypatch, variables, expected):
     assert [settings[process_memory._M_TRIM_THRESHOLD] for settings in calls] == expected
 
 
-@pytest.mark.parametrize(("below_peak_B", "expected"), [(0, 2), (2**30, 0)])
-def test_a_watch_trims_only_near_the_peak(monkeypatch, below_peak_B, expected):
+@pytest.mark.parametrize(("below_peak_B", "expected"), [(-(2**26), 2), (0, 0), (2**30, 0)])
+def test_a_watch_trims_only_beyond_the_earlier_peak(monkeypatch, below_peak_B, expected):
     trims = []
     monkeypatch.setattr(process_memory, "trim_heap", lambda: trims.append(1))
     monkeypatch.setattr(process_memory, "get_peak_B", lambda: 2**31)
