@@ -1,7 +1,6 @@
-"""The picture and the measured table of docs/strategies.md.
+"""Draw docs/strategies.svg.
 
-    python docs/strategies.py           draws docs/strategies.svg
-    python docs/strategies.py FOLDER    and writes the table into the page, from a folder of `manyhands study spectrum`
+    python docs/strategies.py
 
 Traffic and promises are computed from the classes. Only whom a strategy waits for is written down here, in `PLACES`.
 """
@@ -10,8 +9,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import statistics
-import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -30,14 +27,11 @@ from manyhands._internal.reports.svg import (
     render_svg,
     use_report_style,
 )
-from manyhands.parallel.interfaces import Measurement, PlanContext, Strategy
+from manyhands.parallel.interfaces import PlanContext, Strategy
 from manyhands.parallel.strategies.ssp import StaleSynchronous
-from manyhands.research.studies.store import Row, read_rows
 from manyhands.training.plan import parse_strategy
 
-HERE = Path(__file__).parent
-PAGE, PICTURE = HERE / "strategies.md", HERE / "strategies.svg"
-BEGIN, END = "<!-- measured: python docs/strategies.py FOLDER -->", "<!-- end of what was measured -->"
+PICTURE = Path(__file__).with_suffix(".svg")
 
 FEWEST, SHOWN, MOST = 2, 8, 64  # workers: the ends of a bar, and its mark
 N = 2**20  # parameters: enough to be cut among 64 workers without rounding
@@ -219,88 +213,5 @@ def _axis(axes: Axes, right: float) -> None:
     axes.annotate("", (right - 66, y - 4), (middle + 82, y - 4), arrowprops={"arrowstyle": "->", "color": GRAY})
 
 
-# -- the table ---------------------------------------------------------------------------------------------------------
-
-HEAD = ("strategy", "result", "sends, n", "speed-up", "waits, %", "test accuracy, %")
-RESULTS = {EXACT: "exact", REPEATS: "repeats", RACES: "varies"}
-
-
-def table(rows: Sequence[Row]) -> str:
-    """A line for each strategy in a folder of `build_spectrum_study`, and the circumstances of the measurement."""
-    runs: dict[tuple[str, int], dict[int, Measurement]] = defaultdict(dict)
-    for row in rows:
-        if row.measurement is not None:
-            runs[row.plan["strategy"], row.plan["workers"]][row.task["seed"]] = row.measurement
-    alone = next(by_seed for (_, workers), by_seed in runs.items() if workers == 1)
-    order = [name for _, _, names in PLACES for name in names]
-    shown = sorted(((name, workers) for name, workers in runs if workers > 1), key=lambda run: order.index(run[0]))
-    lines = [_line("one process", "", alone, alone)]
-    lines += [_line(f"`{run[0]}`", RESULTS[promise(parse_strategy(run[0]))], runs[run], alone) for run in shown]
-    rule = "|---" * 2 + "|---:" * (len(HEAD) - 2) + "|"
-    return "\n".join([f"| {' | '.join(HEAD)} |", rule, *lines, "", _circumstances(rows, alone)])
-
-
-def _line(name: str, result: str, runs: Mapping[int, Measurement], alone: Mapping[int, Measurement]) -> str:
-    """Runs by seed; ``alone`` are those of one process."""
-    measured = runs.values()
-    ratios = [alone[seed].step_s.median / m.step_s.median for seed, m in runs.items() if seed in alone]
-    # Waits are means, so they are a share of the mean step.
-    waits = [max(m.wait_s_by_worker, default=0.0) * m.samples_per_s / m.global_batch for m in measured]
-    sent = statistics.median(m.sent_B_per_step / 4 / m.parameters for m in measured)
-    right = [100 * m.test_accuracy for m in measured if m.test_accuracy is not None]
-    single = runs is alone
-    cells = [
-        name,
-        result,
-        "" if single else f"{sent:.3g}",
-        "1" if single else f"{statistics.median(ratios):.2f}",
-        "" if single else f"{100 * statistics.median(waits):.0f}",
-        f"{statistics.mean(right):.1f} ± {(max(right) - min(right)) / 2:.1f}",
-    ]
-    return f"| {' | '.join(cells)} |"
-
-
-def _circumstances(rows: Sequence[Row], alone: Mapping[int, Measurement]) -> str:
-    done = [row for row in rows if row.measurement is not None]
-    one, m = done[0], next(iter(alone.values()))
-    versions = ", ".join(
-        f"{name} {m.versions[name]}" for name in ("manyhands", "torch", "python") if name in m.versions
-    )
-    load, noisy = statistics.median(row.load_average for row in done), sum(row.noisy for row in done)
-    workers = max(row.plan["workers"] for row in done)
-    step_s = statistics.median(m.step_s.median for m in alone.values())
-    sentences = [
-        f"Measured {one.started_at[:10]} on {one.cores} cores of an {one.processor} ({m.versions.get('system', '')}); "
-        f"{versions}; load average {load:.1f}.",
-        f"{one.task['model']} ({m.parameters:,} parameters) on {m.data}, {one.task['optimizer']}, global batch "
-        f"{m.global_batch}, {m.epochs:g} epochs, {workers} workers of one thread on {done[-1].transport}, "
-        f"{len(alone)} seeds.",
-        f"A step of one process takes {1e6 * step_s:.0f} µs.",
-        f"{len(done)} runs" + (f", {len(rows) - len(done)} more failed." if len(rows) > len(done) else "."),
-    ]
-    if noisy:
-        sentences.append(
-            f"{noisy} were disturbed by other processes, also when repeated: their times are upper bounds."
-        )
-    return (
-        " ".join(sentences) + "\nCommand: `manyhands study spectrum --out FOLDER && python docs/strategies.py FOLDER`."
-    )
-
-
-def write(folder: Path) -> None:
-    """The table into the page."""
-    text = PAGE.read_text(encoding="utf-8")
-    before, rest = text.split(BEGIN)
-    after = rest.split(END)[1]
-    PAGE.write_text(f"{before}{BEGIN}\n\n{table(read_rows(folder))}\n\n{END}{after}", encoding="utf-8")
-
-
-def main(arguments: Sequence[str]) -> None:
-    """See the file's head."""
-    PICTURE.write_text(draw(), encoding="utf-8")
-    if arguments:
-        write(Path(arguments[0]))
-
-
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    PICTURE.write_text(draw(), encoding="utf-8")

@@ -1,4 +1,4 @@
-"""docs/strategies.md misses no strategy in its list, its picture and its table, and what is drawn is true."""
+"""docs/strategies.md misses no strategy in its list and its picture, and what is drawn is true."""
 
 import importlib.util
 import re
@@ -12,9 +12,7 @@ from manyhands.parallel.partitions.pipeline import schedules
 from manyhands.parallel.partitions.tensor import schemes
 from manyhands.parallel.strategies import strategies
 from manyhands.parallel.strategies.robust import aggregations
-from manyhands.research.studies import presets
 from manyhands.training.plan import parse_strategy
-from tests.research.studies.fakes import measurement, row
 
 DOCS = Path(__file__).parents[3] / "docs"
 pytestmark = pytest.mark.skipif(not DOCS.is_dir(), reason="the documentation is not here")
@@ -30,17 +28,6 @@ def script_of(page):
 @pytest.fixture(scope="module")
 def script():
     return script_of("strategies")
-
-
-@pytest.fixture(scope="module")
-def rows():
-    """Of every cell of `build_spectrum_study`, each worker sending two parameters' bytes."""
-    found = []
-    for cell in presets.build_spectrum_study(2).cells():
-        step_s = 0.001 if cell.plan["workers"] == 1 else 0.0005
-        done = measurement(cell.plan["workers"], step_s, wait_s_by_worker=[0.0, 0.0001], staleness_mean=1.0)
-        found.append(row(cell, measured=done))
-    return found
 
 
 def words(svg):
@@ -60,13 +47,6 @@ def test_the_page_has_an_entry_for_every_strategy_and_every_rule():
 def test_the_pages_on_compression_and_cuts_name_every_scheme(page, catalogue):
     text = (DOCS / f"{page}.md").read_text(encoding="utf-8")
     assert set(catalogue) - set(re.findall(r"\w+", text)) == set()
-
-
-def test_the_table_of_the_page_has_a_row_for_each_strategy_of_spectrum():
-    page = (DOCS / "strategies.md").read_text(encoding="utf-8")
-    shown = {c.plan["strategy"] for c in presets.build_spectrum_study(2).cells() if c.plan["workers"] > 1}
-    for text in shown:
-        assert f"\n| `{text}` |" in page, text
 
 
 def test_the_picture_has_every_strategy_and_is_the_one_that_the_script_draws(script):
@@ -95,31 +75,6 @@ def test_a_promise_is_the_strategys_own(script):
     assert script.promise(parse_strategy("gossip")) is script.REPEATS
     assert script.promise(parse_strategy("ssp(staleness=0)")) is script.EXACT
     assert script.promise(parse_strategy("hogwild")) is script.RACES
-
-
-def test_the_table_has_a_line_a_strategy_and_one_for_one_process(script, rows):
-    lines = [line for line in script.table(rows).splitlines() if line.startswith("|")]
-    shown = {r.plan["strategy"] for r in rows if r.workers > 1}
-    assert len(lines) == 2 + 1 + len(shown)
-    (one,) = (line for line in lines if line.startswith("| one process"))
-    (local,) = (line for line in lines if line.startswith("| `local`"))
-    assert [cell.strip() for cell in one.split("|")[2:5]] == ["", "", "1"]
-    assert [cell.strip() for cell in local.split("|")[2:5]] == ["repeats", "1", "2.00"]
-    assert "A step of one process takes 1000 µs." in script.table(rows)
-
-
-def test_the_page_is_written_between_its_markers_and_nowhere_else(script, rows, tmp_path, monkeypatch):
-    page = tmp_path / "page.md"
-    page.write_text(f"before\n\n{script.BEGIN}\nold\n{script.END}\nafter\n", encoding="utf-8")
-    monkeypatch.setattr(script, "PAGE", page)
-    monkeypatch.setattr(script, "read_rows", lambda folder: rows)
-    script.write(tmp_path)
-    text = page.read_text(encoding="utf-8")
-    assert text.startswith(f"before\n\n{script.BEGIN}\n\n| strategy |")
-    assert text.endswith(f"{script.END}\nafter\n")
-    assert "old" not in text
-    script.write(tmp_path)
-    assert page.read_text(encoding="utf-8") == text
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ from manyhands.planning.simulation.scaling import list_doublings
 from manyhands.training.plan import Plan
 from manyhands.training.plan.description import parse_strategy
 
-#: Strategies that trained as well as plain SGD with their defaults (docs/strategies.md), by how much they wait for.
+#: Strategies that trained as well as plain SGD with their defaults in the study `spectrum`, by how much they wait for.
 STRATEGIES = ("synchronous", "synchronous(update='replicated')", "local", "ssp", "gossip")
 COMPRESSORS = ("none", "bfloat16", "top_k", "powersgd")
 MICRO_BATCHES = (1, 2, 4)
