@@ -3,7 +3,7 @@
     python -m benchmarks --quick                     a smoke test of each
     python -m benchmarks --store steps collectives   measure these again, and rewrite docs/results.md
 
-A name may also be a folder, or `headline`.
+A name may also be a folder.
 Each benchmark is a module with options of its own, such as `benchmarks.engine.steps`.
 """
 
@@ -52,8 +52,6 @@ COMMANDS = {
     "features": "commands.features",
     "script_workers": "commands.workers",
 }
-#: The results behind the manual's first table, which have to come from one commit and one machine.
-HEADLINE = "applications", "trainings", "cores", "ddp_steps", "ddp_adapters"
 #: These take their programs from the file that a variable names, and are left out without it.
 PROGRAM_FILES = {
     "programs": "MANYHANDS_PROGRAMS",
@@ -104,10 +102,8 @@ def main() -> int:
     for name, variable in PROGRAM_FILES.items():
         if variable in os.environ and not options.quick:
             module = f"commands.{name}" if name in ("sweeps", "searches") else "engine.programs"
-            commands[name] = [module, os.path.abspath(os.environ[variable])]
+            commands[name] = [module, os.path.abspath(os.environ[variable])] + ["--estimate=1.2"] * (name == "programs")
     labels = {name: {name, command[0].partition(".")[0]} for name, command in commands.items()}
-    for name in HEADLINE:
-        labels[name].add("headline")
     if unknown := set(options.names).difference(*labels.values()):
         parser.error(f"unknown, or without its file of programs: {', '.join(sorted(unknown))}")
     if options.store and (cure := check_source()):

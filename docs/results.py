@@ -113,11 +113,6 @@ def make_table(name: str, subject: str, columns: Mapping[str, tuple[Any, Format]
     return f"{format_table([subject, *columns], rows)}\n\n`{result['command']}` {describe_origin(result)}."
 
 
-def divide(over: str, under: str) -> Callable[[Figures], float]:
-    """Return a function for the ratio of two quantities of a row."""
-    return lambda figures: get_median(figures[over]) / get_median(figures[under])
-
-
 def compare(plain: str) -> dict[str, tuple[Any, Format]]:
     """Return the columns of the rival's time and the speed-up."""
     return {plain: ("plain", format_time), "speed-up": (SPEEDUP, format_ratio)}
@@ -184,51 +179,10 @@ def make_validations(*names: str) -> str:
     return format_claims([(claim, x["result"], result) for result in results for claim, x in result["figures"].items()])
 
 
-# -- the headline figures ----------------------------------------------------------------------------------------------
-
-#: What is timed, its rival, the stored result, and a quantity or a function of a row.
-HEADLINES: tuple[tuple[str, str, str, Any], ...] = (
-    ("[sixteen libraries](#applications), the training call", "plain PyTorch", "applications", SPEEDUP),
-    ("[thirteen scripts of our own](#whole-trainings), the training", "plain PyTorch", "trainings", SPEEDUP),
-    ("the same", "PyTorch with a fused optimizer and our malloc settings", "trainings", "best rival / ours"),
-    ("the same from the command to its exit", "plain PyTorch", "trainings", f"whole command, {SPEEDUP}"),
-    ("a step of [five models](#more-cores) on two cores", "manyhands on one core", "cores", divide("ours 1", "ours 2")),
-    ("the same while another program occupies one core", "manyhands on one thread", "cores", "busy"),
-    (
-        "a step of [four DDP scripts](#ddp-scripts-on-two-hosts) on two hosts at 1 Gbit/s, with factors",
-        "torchrun on the same hosts",
-        "ddp_steps",
-        "torchrun / ours",
-    ),
-    ("the same", "manyhands on one host", "ddp_steps", "one host / ours"),
-    (
-        "a step of an encoder with adapters on two hosts at 100 Mbit/s",
-        "manyhands on one host",
-        "ddp_adapters",
-        "one host / ours",
-    ),
-)
-
-
-def make_headlines() -> str:
-    """Format the mean and the extremes of each of the `HEADLINES`, which must share their commit and processor."""
-    rows, origins = [], set()
-    for subject, rival, name, quantity in HEADLINES:
-        result = load(name)
-        origins.add(describe_origin(result))
-        cases = [figures for title, figures in result["figures"].items() if MEAN not in title]
-        gains = [quantity(x) if callable(quantity) else get_median(x[quantity]) for x in cases]
-        extremes = [format_ratio(pick(gains)) if len(gains) > 1 else "" for pick in (min, max)]
-        rows.append([subject, rival, f"**{format_ratio(statistics.geometric_mean(gains))}**", *extremes])
-    if len(origins) > 1:
-        raise SystemExit(f"The headline figures have several origins: {'; '.join(sorted(origins))}. Store `headline`.")
-    table = format_table(["what is timed", "against", "speed-up", "lowest", "highest"], rows)
-    return f"{table}\n\nGeometric means, all measured {origins.pop()}."
-
+# -- the tables --------------------------------------------------------------------------------------------------------
 
 RATIO, TIME, PLAIN = format_ratio, format_time, with_unit("")
 REPLAYS = {"steps replayed": ("replayed", format_share), "peak memory, ours / plain": (MEMORY, RATIO)}
-WHOLE_COMMAND = {"of the whole command": (f"whole command, {SPEEDUP}", RATIO)}
 OPERATORS = (
     ("GRU, 2 layers of 128, 64 steps, batch 8", "recurrent", "one core, GRU.*batch 8", "torch / ours", RATIO),
     ("LSTM of the same size", "recurrent", "one core, LSTM.*batch 8", "torch / ours", RATIO),
@@ -271,8 +225,7 @@ COMPRESSION = (
 )
 
 TABLES: dict[str, Callable[[], str]] = {
-    "headline": make_headlines,
-    "programs": partial(make_table, "programs", "program", compare("PyTorch") | REPLAYS),
+    "programs": partial(make_table, "programs", "program", {"speed-up": (SPEEDUP, RATIO)} | REPLAYS),
     "held out": describe_held_out,
     "compressors": describe_compressors,
     "applications": partial(
@@ -306,27 +259,6 @@ TABLES: dict[str, Callable[[], str]] = {
         "model",
         {"step of one host": ("step", TIME), "gradients": ("gradients", lambda size_B: f"{size_B / 1e6:.2g} MB")}
         | {name: (name, RATIO) for name in GAIN_COLUMNS},
-        is_sorted=False,
-    ),
-    "trainings": partial(
-        make_table,
-        "trainings",
-        "training",
-        compare("PyTorch")
-        | {"against tuned PyTorch": ("best rival / ours", RATIO)}
-        | WHOLE_COMMAND
-        | {"peak memory, ours / plain": (MEMORY, RATIO)},
-    ),
-    "cores": partial(
-        make_table,
-        "cores",
-        "model",
-        {
-            "one core": ("ours 1", format_time),
-            "two cores": ("ours 2", format_time),
-            "one of two cores is busy": ("busy", RATIO),
-            "four threads on one core": ("crowded", RATIO),
-        },
         is_sorted=False,
     ),
     "small steps": partial(make_table, "small_steps", "work", compare("PyTorch")),
