@@ -45,7 +45,7 @@ class ByteImages(Arrays):
         return self._to_float(self._pixels.index_select(0, indices)), self.target.index_select(0, indices)
 
     def _to_float(self, pixels: Tensor) -> Tensor:
-        images = pixels.float().div_(self._white)  # a Python number would be converted in each call
+        images = pixels.to(torch.float32, copy=True).div_(self._white)  # a number would be converted in each call
         if self._scale is not None:
             mean, deviation = self._scale
             images.sub_(mean).div_(deviation)
